@@ -149,11 +149,23 @@ pub enum Planted {
     AbortedOffsetsCount,
     /// Transactions: one commits without what `write.caching` has not written yet.
     CachedNotSettled,
+    /// Truncation: it is answered without its checkpoint.
+    TruncationNotCheckpointed,
+    /// Truncation: a start replays what the WAL has of the timeline before.
+    OldTimelineReplayed,
+    /// Truncation: a read that it overtakes goes on in the new timeline.
+    ReadCrossesTruncation,
+    /// Truncation: a transaction whose end is cut off is not open again.
+    ProducersNotCutBack,
+    /// Shadow: it does not ask whether its source still has the same history.
+    DivergenceIgnored,
+    /// Shadow: it takes a batch without looking at its checksum.
+    DamagedBatchCopied,
 }
 
 impl Planted {
     /// All of them.
-    pub const ALL: [Planted; 70] = [
+    pub const ALL: [Planted; 76] = [
         Planted::AckBeforeSync,
         Planted::SyncCoversLaterWrites,
         Planted::WalFreedTooEarly,
@@ -224,6 +236,12 @@ impl Planted {
         Planted::OpenTransactionRead,
         Planted::AbortedOffsetsCount,
         Planted::CachedNotSettled,
+        Planted::TruncationNotCheckpointed,
+        Planted::OldTimelineReplayed,
+        Planted::ReadCrossesTruncation,
+        Planted::ProducersNotCutBack,
+        Planted::DivergenceIgnored,
+        Planted::DamagedBatchCopied,
     ];
 
     /// Its name, as a command takes it.
@@ -239,7 +257,7 @@ impl Planted {
     }
 }
 
-const _: () = assert!(Planted::ALL.len() == Planted::CachedNotSettled as usize + 1);
+const _: () = assert!(Planted::ALL.len() == Planted::DamagedBatchCopied as usize + 1);
 
 /// Whether switches are compiled in.
 pub const IS_COMPILED: bool = cfg!(feature = "planted");

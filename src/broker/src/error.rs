@@ -300,6 +300,8 @@ impl From<StorageError> for BrokerError {
         match error {
             StorageError::Dropped => Self::UnknownTopicOrPartition,
             StorageError::ShuttingDown => Self::ShuttingDown,
+            StorageError::Truncating => Self::NotLeaderOrFollower,
+            StorageError::Misplaced { .. } => Self::CorruptMessage(error.to_string()),
             StorageError::OffsetOutOfRange {
                 offset,
                 log_start,
@@ -338,6 +340,7 @@ impl From<ReadError> for BrokerError {
                 end,
             },
             ReadError::Dropped => Self::UnknownTopicOrPartition,
+            ReadError::Truncated => Self::NotLeaderOrFollower,
             ReadError::Corrupt(_) | ReadError::Io { .. } => Self::Storage {
                 detail: error.to_string(),
             },

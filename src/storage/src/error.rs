@@ -85,6 +85,23 @@ pub enum StorageError {
         /// The end of what may be asked for.
         end: i64,
     },
+    /// A batch or an epoch that cannot follow what the log has.
+    #[error(
+        "offset {offset} of epoch {epoch} cannot follow a log that ends at {end} in epoch {last_epoch}"
+    )]
+    Misplaced {
+        /// Where it begins.
+        offset: i64,
+        /// Its leader epoch.
+        epoch: i32,
+        /// The log's end.
+        end: i64,
+        /// The log's last epoch; -1 if it has none.
+        last_epoch: i32,
+    },
+    /// The log is being truncated, and takes nothing until that has ended.
+    #[error("the log is being truncated")]
+    Truncating,
     /// The shard is going down.
     #[error("the shard is shutting down")]
     ShuttingDown,
@@ -160,6 +177,9 @@ pub enum ReadError {
     /// The log was dropped.
     #[error("the log was deleted")]
     Dropped,
+    /// The log was truncated while it was read: ask again.
+    #[error("the log was truncated")]
+    Truncated,
     /// The file could not be read.
     #[error("cannot read {}: {what}", path.display())]
     Io {

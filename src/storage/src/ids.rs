@@ -46,6 +46,20 @@ impl fmt::Display for Generation {
     }
 }
 
+/// A counter of a log's truncations. A log gives an offset again after a truncation, but never in the same
+/// timeline. (docs/decisions/truncation.md)
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub struct Timeline(pub(crate) u32);
+
+impl Timeline {
+    /// That of a log that was never truncated.
+    pub(crate) const FIRST: Self = Self(0);
+
+    pub(crate) fn next(self) -> Self {
+        Self(self.0 + 1)
+    }
+}
+
 /// Which shard owns a partition: a topic's partitions are dealt round the shards from a place
 /// that its id decides. Pure, so that every shard and every start of the same size agree.
 #[must_use]

@@ -36,7 +36,7 @@ mod write_behind;
 
 pub use config::{Compaction, LogConfig, StorageConfig};
 pub use error::{Corrupt, ReadError, StorageError};
-pub use ids::{Generation, TopicPartition, owner};
+pub use ids::{Generation, Timeline, TopicPartition, owner};
 pub use log::{
     AbortedTransaction, Appended, BatchSummary, Log, Read, RecoveredProducers, Sync, TimestampHit,
 };

@@ -73,6 +73,8 @@ pub(crate) struct Shared {
     writers: Semaphore,
     /// Held while compaction makes or writes a file.
     pub(crate) cleaning: Semaphore,
+    /// Held while a log's orphans are removed.
+    pub(crate) sweeping: Semaphore,
     /// What compaction has of the shard's memory at the moment.
     pub(crate) cleaner_bytes: Cell<usize>,
     /// Compaction's task, from the first log on that is compacted.
@@ -236,6 +238,7 @@ impl Storage {
             checkpointing: Semaphore::new(1),
             writers: Semaphore::new(WRITERS as u64),
             cleaning: Semaphore::new(1),
+            sweeping: Semaphore::new(1),
             cleaner_bytes: Cell::new(0),
             compaction: RefCell::default(),
             stopping: Cell::new(false),
@@ -525,11 +528,14 @@ fn found(seed: SeedLog, old: &[Rc<WalFile>]) -> Found {
         damage: seed.damage,
         cleaned_upto: seed.cleaned_upto,
         has_gaps: seed.has_gaps,
+        gaps_upto: seed.gaps_upto,
+        timeline: seed.timeline,
     }
 }
 
 fn segment(record: &SegmentRecord) -> Segment {
-    let mut segment = Segment::new(record.base, record.created_ms);
+    let mut segment = Segment::new(record.base, record.timeline, record.created_ms);
+    segment.stable_end = record.stable_end;
     segment.version = record.version;
     segment.len = record.len;
     segment.max_timestamp = record.max_timestamp;

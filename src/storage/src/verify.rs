@@ -12,7 +12,7 @@ use crate::checkpoint::reader::read_whole;
 use crate::config::StorageConfig;
 use crate::error::{Corrupt, StorageError};
 use crate::ids::TopicPartition;
-use crate::log::{Epochs, SegmentRecord, read_aborted};
+use crate::log::{SegmentRecord, read_aborted};
 use crate::recovery::{KnownTopics, MetadataReplay, SeedLog, TopicEra, inspect};
 use crate::segment::index::{CHANGED_CHUNK, MemIndex};
 use crate::segment::{aborted_path, index_path, log_path};
@@ -109,8 +109,8 @@ fn problem(path: &Path, error: StorageError) -> Corrupt {
 }
 
 async fn verify_log(dir_path: &Path, tp: TopicPartition, log: SeedLog, report: &mut VerifyReport) {
-    report.problems.extend(log.noticed);
-    report.problems.extend(log.damage);
+    report.problems.extend_from_slice(&log.noticed);
+    report.problems.extend(log.damage.clone());
     match Box::pin(snapshot::verify(dir_path, tp)).await {
         Ok(there) => report.snapshots += u64::from(there),
         Err(error) => {
@@ -136,7 +136,7 @@ async fn verify_log(dir_path: &Path, tp: TopicPartition, log: SeedLog, report: &
             }
         }
         let path = log_path(dir_path, tp, segment.name());
-        match Box::pin(verify_segment(&path, segment, &log.epochs, report)).await {
+        match Box::pin(verify_segment(&path, segment, &log, report)).await {
             Ok(index) => {
                 let complete = segment.closed && segment.durable_len == segment.len;
                 if complete {
@@ -224,7 +224,7 @@ async fn cleaned_index(path: &Path, segment: &SegmentRecord) -> Option<MemIndex>
 async fn verify_segment(
     path: &Path,
     segment: &SegmentRecord,
-    epochs: &Epochs,
+    log: &SeedLog,
     report: &mut VerifyReport,
 ) -> Result<Vec<(i64, u64)>, Corrupt> {
     let damaged = |position: u64, what: &str| Corrupt {
@@ -263,7 +263,10 @@ async fn verify_segment(
             }
             break;
         };
-        if !segment.name().follows(offset, header.base_offset) || header.last_offset_delta < 0 {
+        let follows = segment
+            .name()
+            .follows(offset, header.base_offset, log.gaps_upto);
+        if !follows || header.last_offset_delta < 0 {
             return Err(damaged(
                 position,
                 "a batch has another offset than its place says",
@@ -272,7 +275,7 @@ async fn verify_segment(
         if !crc_is_valid(batch) {
             return Err(damaged(position, "a batch's checksum is wrong"));
         }
-        let epoch = epochs.at(header.last_offset());
+        let epoch = log.epochs.at(header.last_offset());
         if epoch.is_some_and(|epoch| epoch != header.partition_leader_epoch) {
             return Err(damaged(
                 position,

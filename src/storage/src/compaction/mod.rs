@@ -16,6 +16,7 @@ mod filter;
 mod new_segment;
 mod offset_map;
 mod pass;
+mod prefix;
 mod reader;
 
 use std::collections::BTreeSet;
@@ -25,9 +26,10 @@ use std::time::Duration;
 use tailwater_shards::planted::{self, Planted};
 use tailwater_shards::{Counter, count, dir, fatal, wall_clock_ms, yield_now};
 
+pub(crate) use self::prefix::copy_below;
 use crate::background::pause;
 use crate::error::{Corrupt, ReadError, StorageError};
-use crate::ids::TopicPartition;
+use crate::ids::{Timeline, TopicPartition};
 use crate::log::{Doomed, Log};
 use crate::segment::SegmentName;
 use crate::segment::writer::remove_segment;
@@ -41,9 +43,9 @@ const LOGS_AT_ONCE: usize = 64;
 /// How long cleaning waits where appends wait for the disk, or a reader for its end.
 const WAIT: Duration = Duration::from_millis(10);
 
-/// Why a log is not cleaned further.
+/// Why a log is not cleaned further, or not cut.
 #[derive(Debug)]
-enum Halt {
+pub(crate) enum Halt {
     /// The shard stops, the log was dropped, or it has changed under the cleaning.
     Stopped,
     /// The disk has no room for the new file beside the old ones.
@@ -52,6 +54,27 @@ enum Halt {
     Damaged(Corrupt),
     /// What was being made was no log's yet: it is given up.
     Failed(StorageError),
+}
+
+impl Halt {
+    /// Of a failure of write-behind, which has no safe retry unless it lacked room.
+    pub(crate) fn of_write_behind(error: StorageError) -> Self {
+        match Halt::from(error) {
+            Halt::Failed(error) => fatal(&format!("write-behind cannot go on: {error}")),
+            halt => halt,
+        }
+    }
+
+    /// What the log's owner is told.
+    pub(crate) fn into_error(self, log: &Log) -> StorageError {
+        match self {
+            Halt::Stopped if log.is_dropped() => StorageError::Dropped,
+            Halt::Stopped => StorageError::ShuttingDown,
+            Halt::NoRoom => StorageError::DiskFull,
+            Halt::Damaged(damage) => StorageError::Corrupt(damage),
+            Halt::Failed(error) => error,
+        }
+    }
 }
 
 impl From<StorageError> for Halt {
@@ -69,7 +92,9 @@ impl From<ReadError> for Halt {
     fn from(error: ReadError) -> Self {
         match error {
             ReadError::Corrupt(damage) => Halt::Damaged(damage),
-            ReadError::Dropped | ReadError::OffsetOutOfRange { .. } => Halt::Stopped,
+            ReadError::Dropped | ReadError::Truncated | ReadError::OffsetOutOfRange { .. } => {
+                Halt::Stopped
+            }
             ReadError::Io { path, what } => Halt::Failed(StorageError::Io {
                 doing: "cannot read",
                 path,
@@ -83,6 +108,8 @@ impl From<ReadError> for Halt {
 struct Pace<'a> {
     shared: &'a Shared,
     log: &'a Log,
+    /// That in which the pass began: what it has learned holds in no other.
+    timeline: Timeline,
     spent: usize,
 }
 
@@ -105,7 +132,8 @@ impl Pace<'_> {
     }
 
     fn check(&self) -> Result<(), Halt> {
-        let ends = self.shared.stopping.get() || self.log.is_dropped();
+        let is_cut = self.log.is_truncating() || self.log.timeline() != self.timeline;
+        let ends = self.shared.stopping.get() || self.log.is_dropped() || is_cut;
         if ends { Err(Halt::Stopped) } else { Ok(()) }
     }
 }
@@ -163,8 +191,8 @@ async fn sweep_all(shared: &Rc<Shared>) {
     let logs: Vec<Log> = shared.logs.borrow().values().cloned().collect();
     for some in logs.chunks(LOGS_AT_ONCE) {
         for log in some {
-            if log.wants_sweep() && log.take_unswept() && !shared.stopping.get() {
-                tell(log, sweep(shared, log).await);
+            if log.wants_sweep() && !shared.stopping.get() {
+                tell(log, sweep_once(shared, log).await);
             }
         }
         yield_now().await;
@@ -189,9 +217,7 @@ async fn due(shared: &Shared) -> Vec<TopicPartition> {
 }
 
 async fn clean(shared: &Rc<Shared>, log: &Log, old: &mut Old) -> Result<(), Halt> {
-    if log.take_unswept() {
-        sweep(shared, log).await?;
-    }
+    sweep_once(shared, log).await?;
     write_closed(shared, log).await?;
     pass::clean(shared, log, old).await
 }
@@ -202,13 +228,17 @@ async fn write_closed(shared: &Rc<Shared>, log: &Log) -> Result<(), Halt> {
     if log.is_dropped() || !log.has_closed_outstanding() {
         return Ok(());
     }
-    match crate::segment::writer::write_behind(shared, log).await {
-        Ok(_) => Ok(()),
-        Err(error) => match Halt::from(error) {
-            Halt::Failed(error) => fatal(&format!("write-behind cannot go on: {error}")),
-            halt => Err(halt),
-        },
+    let written = crate::segment::writer::write_behind(shared, log).await;
+    written.map(drop).map_err(Halt::of_write_behind)
+}
+
+/// Sweeps a log once in the life of a process. Whoever makes a file that no log has yet waits for that first.
+pub(crate) async fn sweep_once(shared: &Shared, log: &Log) -> Result<(), Halt> {
+    let _one = shared.sweeping.acquire(1).await;
+    if log.take_unswept() {
+        sweep(shared, log).await?;
     }
+    Ok(())
 }
 
 /// Removes files that are no segment's: what an earlier process was making or had not removed yet.
@@ -257,7 +287,12 @@ async fn settle(shared: &Rc<Shared>, old: &mut Old) {
             Err(error) => fatal(&format!("compaction cannot take a checkpoint: {error}")),
         }
     }
-    for (log, doomed) in std::mem::take(old).files {
+    remove_doomed(shared, std::mem::take(old).files).await;
+}
+
+/// Removes files that the last durable checkpoint does not name, each when nobody reads it any more.
+pub(crate) async fn remove_doomed(shared: &Shared, files: Vec<(Log, Doomed)>) {
+    for (log, doomed) in files {
         while Rc::strong_count(&doomed.lease) > 1 {
             if !pause(shared, WAIT).await {
                 return;
@@ -267,7 +302,7 @@ async fn settle(shared: &Rc<Shared>, old: &mut Old) {
             continue;
         }
         if let Err(error) = remove_segment(shared, &log, doomed.name).await {
-            tracing::warn!(%error, "a segment that was compacted stays until the next start");
+            tracing::warn!(%error, "a segment that was replaced stays until the next start");
         }
     }
 }

@@ -143,6 +143,8 @@ impl<'a> NewSegment<'a> {
             .map_err(StorageError::unsynced(parent))?;
         Ok(Some(Segment {
             base: self.name.base,
+            timeline: self.name.timeline,
+            stable_end: 0,
             version: self.name.version,
             lease: Lease::default(),
             len: self.len,

@@ -87,6 +87,7 @@ pub(super) async fn clean(shared: &Rc<Shared>, log: &Log, old: &mut Old) -> Resu
         let mut pace = Pace {
             shared,
             log,
+            timeline: log.timeline(),
             spent: 0,
         };
         // No more keys than records: an upper bound where cleaning has left gaps.
@@ -110,6 +111,7 @@ pub(super) async fn clean(shared: &Rc<Shared>, log: &Log, old: &mut Old) -> Resu
                 settle(shared, old).await;
             }
         }
+        pace.check()?;
         log.set_cleaned(filter.covered_upto);
     }
 }
@@ -184,8 +186,8 @@ async fn clean_group(
         return Err(Halt::Stopped);
     };
     let name = SegmentName {
-        base: first.name.base,
         version,
+        ..first.name
     };
     let log = pace.log;
     let mut new = NewSegment::new(shared, log, name);
@@ -201,7 +203,7 @@ async fn clean_group(
         }
     };
     let one = shared.no_writers().await;
-    let replaced = log.replace(&group, made);
+    let replaced = pace.check().ok().and_then(|()| log.replace(&group, made));
     drop(one);
     match replaced {
         Some(doomed) => {

@@ -133,7 +133,10 @@ impl<'a> SegmentReader<'a> {
         };
         let len = header.total_bytes();
         self.fill(len).await?;
-        let in_place = self.source.name.follows(self.offset, header.base_offset);
+        let in_place =
+            self.source
+                .name
+                .follows(self.offset, header.base_offset, self.log.gaps_upto());
         let epoch = self.log.epoch_at(header.last_offset());
         if !in_place || header.last_offset_delta < 0 || header.next_offset() > self.source.end {
             return Err(self.damaged("a batch has another offset than its place says"));

@@ -3,12 +3,13 @@
 //! Owns the list of those whose segment is still written to, and the files beside the others. A transaction
 //! belongs to the segment in which it ended, whose marker says so. The list is in every checkpoint; a segment
 //! is complete only when its file is durable. Cleaning leaves no record of an aborted transaction, so what it
-//! makes has no such file.
+//! makes has no such file. Those of a segment that a truncation has cut stay in the list.
 //!
 //! Bound: the next append opens another segment when [`LISTED_MAX`] have ended in the one that is written to;
 //! others are in the list until their segments are complete, which the log's bound in the WAL decides.
 
 use std::collections::BTreeMap;
+use std::ops::RangeBounds;
 use std::path::Path;
 
 use bytes::Bytes;
@@ -79,11 +80,10 @@ impl Aborted {
         self.listed.retain(|one| one.last_offset >= first);
     }
 
-    /// Nothing from there on was ever in the log. Segments that begin below keep their files: whoever cuts one
-    /// of them takes what is left of its file back into the list first.
-    pub(crate) fn cut_back(&mut self, end: i64) {
-        self.filed.retain(|base, _| *base < end);
-        self.listed.retain(|one| one.last_offset < end);
+    /// Forgets those that ended in these offsets, which are those of whole segments.
+    pub(super) fn forget(&mut self, ended: impl RangeBounds<i64>) {
+        self.filed.retain(|base, _| !ended.contains(base));
+        self.listed.retain(|one| !ended.contains(&one.last_offset));
     }
 }
 
@@ -104,12 +104,6 @@ impl Log {
             drop(state);
             self.mark_changed();
         }
-    }
-
-    /// Forgets the transactions that ended at `end` or after it: a replica that cuts its log back does so first.
-    pub fn forget_aborted_from(&self, end: i64) {
-        self.inner.aborted.borrow_mut().cut_back(end);
-        self.mark_changed();
     }
 
     /// Whether the segment in which it ended is complete: a start may see it once more in the WAL.
@@ -213,10 +207,12 @@ impl Log {
         max_bytes: usize,
         at_least_one: bool,
     ) -> Result<(Read, Vec<AbortedTransaction>), ReadError> {
+        let timeline = self.timeline();
         loop {
             let trims = self.inner.aborted_trims.get();
             let read = self.read(from, upto, max_bytes, at_least_one).await?;
             let aborted = self.aborted(from, read.next).await?;
+            self.check_timeline(timeline)?;
             // Records that were read may have gone meanwhile, and with them what says that they do not count.
             if self.inner.aborted_trims.get() == trims {
                 return Ok((read, aborted));
@@ -228,14 +224,14 @@ impl Log {
     pub(crate) async fn write_aborted(
         &self,
         shared: &Shared,
-        base: i64,
+        name: SegmentName,
         end: i64,
     ) -> Result<(), StorageError> {
+        let base = name.base;
         let own = self.inner.aborted.borrow().ended_in(base, end).to_vec();
         if own.is_empty() {
             return Ok(());
         }
-        let name = SegmentName::appended(base);
         let path = aborted_path(&shared.config.data_dir, self.inner.tp, name);
         let file = encode(shared.cluster_id, shared.generation, base, &own);
         write_small(&path, &file, IoClass::WriteBehind)
@@ -382,7 +378,7 @@ mod tests {
         assert_eq!(state.filed, BTreeMap::from([(0, 1), (10, 3)]));
         assert_eq!(state.listed, [aborted(11, 14)]);
         let mut cut = state.clone();
-        cut.cut_back(10);
+        cut.forget(10..);
         assert_eq!((cut.filed.len(), cut.listed.len()), (1, 0));
         state.trim(13);
         assert_eq!((state.filed.len(), state.listed.len()), (0, 1));

@@ -11,7 +11,7 @@ use super::{Appended, Log, State, Sync};
 use crate::config::LogConfig;
 use crate::error::StorageError;
 use crate::segment::Segment;
-use crate::wal::gather::{Item, Span};
+use crate::wal::gather::{Item, Span, Stamp};
 
 /// Positions in a segment have 32 bits in its index.
 const SEGMENT_BYTES_MAX: u64 = u32::MAX as u64;
@@ -32,6 +32,22 @@ impl Log {
         header: &BatchHeader,
         sync: Sync,
     ) -> Result<Appended, StorageError> {
+        let stamp = Stamp {
+            base_offset: self.inner.appended.get(),
+            epoch: self.inner.leader_epoch.get(),
+        };
+        self.append_stamped(batch, header, stamp, sync)
+    }
+
+    /// Appends a batch at an offset that is not below the end.
+    #[inline]
+    pub(super) fn append_stamped(
+        &self,
+        batch: Bytes,
+        header: &BatchHeader,
+        stamp: Stamp,
+        sync: Sync,
+    ) -> Result<Appended, StorageError> {
         assert_eq!(
             header.total_bytes(),
             batch.len(),
@@ -39,10 +55,7 @@ impl Log {
         );
         assert!(header.last_offset_delta >= 0, "a batch has records");
         let shared = self.shared()?;
-        if self.is_dropped() {
-            return Err(StorageError::Dropped);
-        }
-        self.health().map_err(StorageError::OutOfService)?;
+        self.check_changeable()?;
         if shared.is_full() {
             return Err(disk_full());
         }
@@ -61,18 +74,17 @@ impl Log {
             shared.set_full(true);
             return Err(disk_full());
         }
-        let span = self.place(header, len);
+        let span = self.place(header, stamp, len);
         let cached = match sync {
             Sync::Durable => None,
             Sync::Cached => Some(self.cache_delay(len)),
         };
-        let epoch = self.inner.leader_epoch.get();
         let ticket = shared.wal.push(
             Item::Batch {
                 log: self.clone(),
                 body: batch,
                 span,
-                epoch,
+                stamp,
             },
             cached,
         );
@@ -85,27 +97,29 @@ impl Log {
         }
         self.mark_changed();
         Ok(Appended {
-            base_offset: span.base,
+            base_offset: stamp.base_offset,
             last_offset: span.end - 1,
             ticket,
         })
     }
 
-    /// Decides the batch's offsets and its place in a segment.
-    fn place(&self, header: &BatchHeader, len: u64) -> Span {
+    /// Decides the batch's place in a segment.
+    fn place(&self, header: &BatchHeader, stamp: Stamp, len: u64) -> Span {
+        let timeline = self.timeline();
         let base = self.inner.appended.get();
-        let end = base + i64::from(header.last_offset_delta) + 1;
+        let end = stamp.base_offset + i64::from(header.last_offset_delta) + 1;
         let now_ms = wall_clock_ms();
         let mut state = self.inner.state.borrow_mut();
-        let epoch = self.inner.leader_epoch.get();
-        state.epochs.begin(epoch, base);
+        state.epochs.begin(stamp.epoch, stamp.base_offset);
         let config = self.inner.config.borrow();
         let active = state.segments.back().map_or(0, |active| active.base);
         if must_roll(&state, &config, end, len, now_ms) || self.has_many_aborted(active) {
             if let Some(active) = state.segments.back_mut() {
                 active.closed = true;
             }
-            state.segments.push_back(Segment::new(base, now_ms));
+            state
+                .segments
+                .push_back(Segment::new(base, timeline, now_ms));
         }
         let segment = state.segments.back_mut().expect("one is open now");
         let position = segment.len;
@@ -113,7 +127,7 @@ impl Log {
         segment.max_timestamp = segment.max_timestamp.max(header.max_timestamp);
         segment.modified_ms = now_ms;
         if let Some(index) = &segment.index {
-            let relative = base - segment.base;
+            let relative = stamp.base_offset - segment.base;
             index
                 .borrow_mut()
                 .note(relative, position, header.max_timestamp);
@@ -121,6 +135,7 @@ impl Log {
         let segment = segment.base;
         self.inner.appended.set(end);
         Span {
+            timeline,
             base,
             end,
             segment,

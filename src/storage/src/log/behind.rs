@@ -7,12 +7,13 @@ use tailwater_shards::planted::{self, Planted};
 
 use super::{Log, Run, State};
 use crate::config::BLOCK;
+use crate::segment::SegmentName;
 use crate::segment::index::MemIndex;
 use crate::wal::file::WalFile;
 
 /// Bytes `from..upto` of a segment, to be written to its file.
 pub(crate) struct WriteBehind {
-    pub(crate) base: i64,
+    pub(crate) name: SegmentName,
     pub(crate) from: u64,
     pub(crate) upto: u64,
     /// The segment ends there: its file gets its exact length.
@@ -63,7 +64,7 @@ impl Log {
         };
         let due = upto > segment.durable_len || (completes && !segment.is_complete());
         due.then(|| WriteBehind {
-            base: segment.base,
+            name: segment.name(),
             from: segment.durable_len,
             upto,
             completes,
@@ -82,7 +83,11 @@ impl Log {
     /// That piece is durable in the file.
     pub(crate) fn written_behind(&self, piece: &WriteBehind) {
         let mut state = self.inner.state.borrow_mut();
-        let Some(segment) = state.segments.iter_mut().find(|s| s.base == piece.base) else {
+        let Some(segment) = state
+            .segments
+            .iter_mut()
+            .find(|s| s.base == piece.name.base)
+        else {
             return;
         };
         assert_eq!(segment.durable_len, piece.from, "one writer at a time");
@@ -90,7 +95,7 @@ impl Log {
         if segment.is_complete() {
             segment.index = None;
         }
-        let bytes = state.tail.now_in_segment(piece.base, piece.upto);
+        let bytes = state.tail.now_in_segment(piece.name.base, piece.upto);
         state.tail.shrink();
         drop(state);
         self.sub_outstanding(bytes);

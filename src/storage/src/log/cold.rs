@@ -121,7 +121,8 @@ impl Window {
         let Ok(header) = header else {
             return Err(self.damaged(position, "no batch begins here"));
         };
-        if offset.is_some_and(|offset| !self.name.follows(offset, header.base_offset)) {
+        let gaps_upto = self.log.gaps_upto();
+        if offset.is_some_and(|offset| !self.name.follows(offset, header.base_offset, gaps_upto)) {
             return Err(self.damaged(position, "a batch has another offset than its place says"));
         }
         // The epoch lies outside the checksum. The log's start may lie inside the batch.

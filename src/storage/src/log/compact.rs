@@ -12,6 +12,7 @@ use tailwater_shards::planted::{self, Planted};
 
 use super::{Log, State};
 use crate::config::Compaction;
+use crate::ids::Timeline;
 use crate::segment::{Lease, Segment, SegmentName};
 
 /// How dirty a log is.
@@ -40,6 +41,15 @@ pub(crate) struct CleanSource {
 pub(crate) struct Doomed {
     pub(crate) name: SegmentName,
     pub(crate) lease: Lease,
+}
+
+impl From<Segment> for Doomed {
+    fn from(segment: Segment) -> Self {
+        Self {
+            name: segment.name(),
+            lease: segment.lease,
+        }
+    }
 }
 
 /// The function that tells each active producer's last batch, by its last offset.
@@ -75,7 +85,7 @@ impl Log {
     }
 
     /// Up to there may be cleaned.
-    fn cleanable_end(&self) -> i64 {
+    pub(super) fn cleanable_end(&self) -> i64 {
         let stable_end = self.inner.producers.borrow().stable_end.clone();
         let durable = self.inner.durable.get();
         stable_end.map_or(durable, |stable_end| stable_end().min(durable))
@@ -98,7 +108,7 @@ impl Log {
     }
 
     /// Below it a cleaning may have left records out, also one that did not come to its end.
-    pub(crate) fn cleaned_end(&self) -> i64 {
+    pub fn cleaned_end(&self) -> i64 {
         let state = self.inner.state.borrow();
         let bases = state.segments.iter().skip(1).map(|next| next.base);
         let ends = bases.chain([self.inner.appended.get()]);
@@ -125,11 +135,11 @@ impl Log {
         self.inner.uncleanable.set(true);
     }
 
-    /// Whether a cleaning may have left orphans, for which nobody has looked yet: also where the log
+    /// Whether a cleaning or a truncation may have left orphans, for which nobody has looked yet: also where the log
     /// is not compacted any more.
     pub(crate) fn wants_sweep(&self) -> bool {
         let compacts = self.inner.config.borrow().compact.is_some();
-        (compacts || self.inner.was_compacted.get())
+        (compacts || self.inner.was_compacted.get() || self.timeline() > Timeline::FIRST)
             && !self.inner.swept.get()
             && !self.inner.uncleanable.get()
             && !self.is_dropped()
@@ -242,20 +252,8 @@ impl Log {
             assert_eq!(outstanding, 0, "only what is complete is cleaned");
         }
         state.tail.shrink();
-        let doomed = state
-            .segments
-            .drain(begin..end)
-            .map(|segment| Doomed {
-                name: segment.name(),
-                lease: segment.lease,
-            })
-            .collect();
-        let of_sources = sources.iter().map(|source| source.name.base);
-        let mut aborted = self.inner.aborted.borrow_mut();
-        for base in of_sources {
-            aborted.filed.remove(&base);
-        }
-        drop(aborted);
+        let doomed = state.segments.drain(begin..end).map(Doomed::from).collect();
+        self.inner.aborted.borrow_mut().forget(first..kept_from);
         self.count_aborted_trim();
         if let Some(new) = new {
             assert!(new.is_complete() && new.base == first && new.version > 0);
@@ -273,7 +271,7 @@ fn is_young(segment: &Segment, compaction: &Compaction, now_ms: i64) -> bool {
     compaction.lag_min_ms > 0 && segment.newest_ms() > now_ms.saturating_sub(compaction.lag_min_ms)
 }
 
-fn source(segment: &Segment, end: i64) -> CleanSource {
+pub(super) fn source(segment: &Segment, end: i64) -> CleanSource {
     CleanSource {
         name: segment.name(),
         _lease: segment.lease.clone(),

@@ -40,6 +40,11 @@ impl Epochs {
         self.entries.push((epoch, start));
     }
 
+    /// Epochs that began at the offset or after it never did.
+    pub(crate) fn cut_back(&mut self, end: i64) {
+        self.entries.retain(|(_, start)| *start < end);
+    }
+
     /// The epoch of the record at the offset.
     pub(crate) fn at(&self, offset: i64) -> Option<i32> {
         let after = self.entries.partition_point(|(_, start)| *start <= offset);

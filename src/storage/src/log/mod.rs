@@ -13,12 +13,14 @@ mod append;
 mod behind;
 mod cold;
 mod compact;
+mod copy;
 mod epochs;
 mod read;
 mod record;
 mod retention;
 mod tail;
 mod timestamps;
+mod truncate;
 mod types;
 
 use std::cell::{Cell, RefCell};
@@ -37,14 +39,14 @@ pub(crate) use self::tail::{Place, Run, Tail};
 pub use self::types::{Appended, BatchSummary, Read, RecoveredProducers, Sync, TimestampHit};
 use crate::config::LogConfig;
 use crate::error::{Corrupt, StorageError};
-use crate::ids::TopicPartition;
+use crate::ids::{Timeline, TopicPartition};
 use crate::offsets::{AppendedEnd, DurableEnd, WrittenEnd};
 use crate::segment::Segment;
 use crate::storage::Shared;
 use crate::wal::Ticket;
 use crate::wal::commit::PlannedEntry;
 use crate::wal::format::{EntryHeader, EntryKind};
-use crate::wal::gather::{Item, Span};
+use crate::wal::gather::{Item, Mark, Span};
 
 /// A partition's log. Cloning gives another handle to the same log.
 #[derive(Clone)]
@@ -68,8 +70,12 @@ struct Inner {
     cached_unsynced: Cell<u64>,
     /// Compaction has seen every record below.
     cleaned_upto: Cell<i64>,
-    /// Compaction has taken something away: only then may offsets be missing.
+    /// Compaction has taken something away: only then may a segment's last offsets be missing.
     has_gaps: Cell<bool>,
+    /// The last gap between batches that were appended as they came ends here.
+    gaps_upto: Cell<i64>,
+    timeline: Cell<Timeline>,
+    truncating: Cell<bool>,
     /// It is known to have been compacted in this process's life or before: a cleaning may have left
     /// something behind.
     was_compacted: Cell<bool>,
@@ -131,6 +137,8 @@ pub(crate) struct Found {
     pub(crate) damage: Option<Corrupt>,
     pub(crate) cleaned_upto: i64,
     pub(crate) has_gaps: bool,
+    pub(crate) gaps_upto: i64,
+    pub(crate) timeline: Timeline,
 }
 
 impl Log {
@@ -164,6 +172,9 @@ impl Log {
                 cached_unsynced: Cell::new(0),
                 cleaned_upto: Cell::new(found.cleaned_upto),
                 has_gaps: Cell::new(found.has_gaps),
+                gaps_upto: Cell::new(found.gaps_upto),
+                timeline: Cell::new(found.timeline),
+                truncating: Cell::new(false),
                 was_compacted: Cell::new(false),
                 swept: Cell::new(false),
                 uncleanable: Cell::new(false),
@@ -304,7 +315,11 @@ impl Log {
     /// end offset, `upto` for the latest. `None`: undefined.
     #[must_use]
     pub fn epoch_end(&self, epoch: i32, upto: i64) -> Option<(i32, i64)> {
-        self.inner.state.borrow().epochs.end_of(epoch, upto)
+        let epochs = &self.inner.state.borrow().epochs;
+        // A copy knows of epochs of which it has no record.
+        let is_known = (0..=self.leader_epoch()).contains(&epoch);
+        let last = is_known.then(|| (epochs.latest().unwrap_or(epoch), upto));
+        epochs.end_of(epoch, upto).or(last)
     }
 
     /// The producer state that the start found. Replay it, then set the snapshot function.
@@ -335,6 +350,17 @@ impl Log {
             None => Ok(()),
             Some(damage) => Err(damage.clone()),
         }
+    }
+
+    /// Says why the log cannot be changed now, if so.
+    fn check_changeable(&self) -> Result<(), StorageError> {
+        if self.is_dropped() {
+            return Err(StorageError::Dropped);
+        }
+        if self.is_truncating() {
+            return Err(StorageError::Truncating);
+        }
+        self.health().map_err(StorageError::OutOfService)
     }
 
     /// Takes the log out of service, for good: the next checkpoint keeps why.
@@ -403,14 +429,7 @@ impl Log {
     pub(crate) fn place_run(&self, run: NewRun<'_>) {
         let header = run.header;
         let run = Run {
-            span: Span {
-                base: header.base,
-                end: header.end,
-                segment: header.segment,
-                position: header.position,
-                max_timestamp: header.max_timestamp,
-                appended_ms: header.appended_ms,
-            },
+            span: Span::of(header),
             len: header.body_len,
             place: run.place,
             lsn: run.lsn,
@@ -477,10 +496,7 @@ impl Log {
         let shared = self.shared()?;
         let log_start = self.inner.log_start.get();
         let end = self.inner.appended.get();
-        if self.is_dropped() {
-            return Err(StorageError::Dropped);
-        }
-        self.health().map_err(StorageError::OutOfService)?;
+        self.check_changeable()?;
         if offset > end || offset < 0 {
             return Err(StorageError::OffsetOutOfRange {
                 offset,
@@ -492,8 +508,9 @@ impl Log {
             return Ok(shared.wal.last_ticket());
         }
         let ticket = shared.wal.push(
-            Item::LogStart {
+            Item::Mark {
                 log: self.clone(),
+                mark: Mark::LogStart,
                 offset,
             },
             None,

@@ -58,7 +58,7 @@ impl Log {
     /// `max_bytes`, or the first batch whatever its size with `at_least_one`.
     ///
     /// # Errors
-    /// `from` outside the log, damage, a dropped log, failed I/O.
+    /// `from` outside the log, damage, a log that is dropped or truncated meanwhile, failed I/O.
     pub async fn read(
         &self,
         from: i64,
@@ -74,9 +74,11 @@ impl Log {
         };
         let mut read = Read::default();
         let mut at = from;
+        let timeline = self.timeline();
         self.check_range(from)?;
         while at < upto && (read.bytes < max_bytes || (at_least_one && read.bytes == 0)) {
             let before = at;
+            self.check_timeline(timeline)?;
             if read.bytes == 0 {
                 // It may have been deleted while the disk was asked: that is not an empty read.
                 self.check_range(from)?;
@@ -97,6 +99,7 @@ impl Log {
                 }
                 Source::Nowhere => break,
             };
+            self.check_timeline(timeline)?;
             match step {
                 Ok(true) if at > before => {}
                 Ok(_) => break,
@@ -271,7 +274,7 @@ impl Log {
     /// A run's bytes from its place in the WAL. `None`: it has moved meanwhile, look again.
     pub(crate) async fn read_run(&self, run: &Run) -> Result<Option<Bytes>, ReadError> {
         let shared = self.shared().map_err(|_| ReadError::Dropped)?;
-        let key = Key::Run(self.inner.tp, run.span.base);
+        let key = Key::Run(self.inner.tp, run.span.timeline, run.span.base);
         let len = run.len as usize;
         if let Some(bytes) = shared.cache.bytes(key, len)
             && bytes.len() == len
@@ -287,10 +290,9 @@ impl Log {
         // still there, what was read is the run.
         let unmoved = {
             let state = self.inner.state.borrow();
-            state
-                .tail
-                .at(run.span.base)
-                .is_some_and(|now| now.place.same(&run.place))
+            state.tail.at(run.span.base).is_some_and(|now| {
+                now.place.same(&run.place) && now.span.timeline == run.span.timeline
+            })
         };
         if !unmoved {
             self.check_range(self.inner.log_start.get())?;
@@ -300,7 +302,7 @@ impl Log {
             path: run.place.file.path.clone(),
             what: error.to_string(),
         })?;
-        if !run_is_sound(&bytes, run, |offset| self.epoch_at(offset)) {
+        if !run_is_sound(&bytes, run, self) {
             return Err(self.damaged_run(run, "a run does not hold the batches it should"));
         }
         Ok(Some(shared.cache.keep_bytes(key, bytes)))
@@ -309,7 +311,7 @@ impl Log {
 
 /// Whether the bytes are the run's batches, each with its checksum, and with the epoch of its
 /// offset, which the checksum leaves out.
-fn run_is_sound(bytes: &Bytes, run: &Run, epoch_at: impl Fn(i64) -> Option<i32>) -> bool {
+fn run_is_sound(bytes: &Bytes, run: &Run, log: &Log) -> bool {
     let mut next = run.span.base;
     for batch in batches(bytes) {
         let Ok(batch) = batch else { return false };
@@ -317,8 +319,8 @@ fn run_is_sound(bytes: &Bytes, run: &Run, epoch_at: impl Fn(i64) -> Option<i32>)
             return false;
         };
         let header = &batch.header;
-        let epoch = epoch_at(header.last_offset());
-        if header.base_offset != next
+        let epoch = log.epoch_at(header.last_offset());
+        if !(next..=log.gaps_upto().max(next)).contains(&header.base_offset)
             || !tailwater_record::crc_is_valid(body)
             || epoch.is_some_and(|epoch| epoch != header.partition_leader_epoch)
         {

@@ -6,7 +6,7 @@ use tailwater_shards::planted::{self, Planted};
 use super::{Aborted, AbortedTransaction, BatchSummary, Log, RecoveredProducers};
 use crate::error::Corrupt;
 use crate::fields::{Reader, Writer};
-use crate::ids::TopicPartition;
+use crate::ids::{Timeline, TopicPartition};
 use crate::segment::SegmentName;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,9 +24,28 @@ pub(crate) struct SegmentRecord {
     pub(crate) closed: bool,
     /// How often it was cleaned.
     pub(crate) version: u32,
+    pub(crate) timeline: Timeline,
+    /// When it began, no transaction was open below this offset.
+    pub(crate) stable_end: i64,
 }
 
 impl SegmentRecord {
+    /// What every checkpoint says of a segment.
+    fn decode(r: &mut Reader<'_>) -> Option<Self> {
+        Some(Self {
+            base: r.i64()?,
+            durable_len: r.u62()?,
+            len: r.u62()?,
+            max_timestamp: r.i64()?,
+            created_ms: r.i64()?,
+            modified_ms: None,
+            closed: r.u8()? != 0,
+            version: 0,
+            timeline: Timeline::FIRST,
+            stable_end: 0,
+        })
+    }
+
     /// A segment without any time, from a checkpoint that does not say when it was appended to, is taken
     /// to be of this start: retention takes it late, and never too soon.
     pub(crate) fn date(&mut self, now_ms: i64) {
@@ -38,6 +57,7 @@ impl SegmentRecord {
     pub(crate) fn name(&self) -> SegmentName {
         SegmentName {
             base: self.base,
+            timeline: self.timeline,
             version: self.version,
         }
     }
@@ -63,6 +83,9 @@ pub(crate) struct PartitionRecord {
     pub(crate) cleaned_upto: i64,
     /// Compaction has taken something away: offsets may be missing anywhere.
     pub(crate) has_gaps: bool,
+    /// The last gap between batches that were appended as they came ends here.
+    pub(crate) gaps_upto: i64,
+    pub(crate) timeline: Timeline,
 }
 
 /// Bits of a record's first byte.
@@ -72,6 +95,8 @@ const CLEANED: u8 = 2;
 const TIMELESS: u8 = 4;
 /// There are transactions: behind all else stand those that were aborted, and what batches are to theirs.
 const TRANSACTIONS: u8 = 8;
+/// The log is or was a copy of another: last of all stand its timelines, gaps and stable ends.
+const COPIED: u8 = 16;
 
 impl PartitionRecord {
     pub(crate) fn dropped(tp: TopicPartition) -> Self {
@@ -88,6 +113,8 @@ impl PartitionRecord {
             damage: None,
             cleaned_upto: 0,
             has_gaps: false,
+            gaps_upto: 0,
+            timeline: Timeline::FIRST,
         }
     }
 
@@ -103,7 +130,8 @@ impl PartitionRecord {
         w.u8(u8::from(self.dropped) * DROPPED
             + u8::from(self.has_gaps) * CLEANED
             + u8::from(timeless) * TIMELESS
-            + u8::from(transactions) * TRANSACTIONS);
+            + u8::from(transactions) * TRANSACTIONS
+            + u8::from(self.is_copied()) * COPIED);
         w.i64(self.log_start);
         w.i64(self.tail_offset);
         w.i64(self.end);
@@ -145,6 +173,34 @@ impl PartitionRecord {
         if transactions {
             encode_transactions(&self.aborted, &self.producers.batches, w);
         }
+        if self.is_copied() {
+            self.encode_copied(w);
+        }
+    }
+
+    fn is_copied(&self) -> bool {
+        self.timeline > Timeline::FIRST
+            || self.gaps_upto > 0
+            || self.segments.iter().any(|segment| segment.stable_end > 0)
+    }
+
+    fn encode_copied(&self, w: &mut Writer) {
+        w.u32(self.timeline.0);
+        w.i64(self.gaps_upto);
+        for segment in &self.segments {
+            w.u32(segment.timeline.0);
+            w.i64(segment.stable_end);
+        }
+    }
+
+    fn decode_copied(&mut self, r: &mut Reader<'_>) -> Option<()> {
+        self.timeline = Timeline(r.u32()?);
+        self.gaps_upto = r.i64()?;
+        for segment in &mut self.segments {
+            segment.timeline = Timeline(r.u32()?);
+            segment.stable_end = r.i64()?;
+        }
+        Some(())
     }
 
     pub(crate) fn decode(r: &mut Reader<'_>) -> Option<Self> {
@@ -153,7 +209,7 @@ impl PartitionRecord {
             partition: r.i32()?,
         };
         let bits = r.u8()?;
-        if bits & !(DROPPED | CLEANED | TIMELESS | TRANSACTIONS) != 0 {
+        if bits & !(DROPPED | CLEANED | TIMELESS | TRANSACTIONS | COPIED) != 0 {
             return None;
         }
         let log_start = r.i64()?;
@@ -161,16 +217,7 @@ impl PartitionRecord {
         let end = r.i64()?;
         let mut segments = Vec::new();
         for _ in 0..r.count(41)? {
-            segments.push(SegmentRecord {
-                base: r.i64()?,
-                durable_len: r.u62()?,
-                len: r.u62()?,
-                max_timestamp: r.i64()?,
-                created_ms: r.i64()?,
-                modified_ms: None,
-                closed: r.u8()? != 0,
-                version: 0,
-            });
+            segments.push(SegmentRecord::decode(r)?);
         }
         let mut epochs = Vec::new();
         for _ in 0..r.count(12)? {
@@ -201,7 +248,7 @@ impl PartitionRecord {
         if bits & TRANSACTIONS != 0 {
             aborted = decode_transactions(&mut producers.batches, r)?;
         }
-        let record = Self {
+        let mut record = Self {
             tp,
             dropped: bits & DROPPED != 0,
             log_start,
@@ -214,7 +261,12 @@ impl PartitionRecord {
             damage,
             cleaned_upto,
             has_gaps: bits & CLEANED != 0,
+            gaps_upto: 0,
+            timeline: Timeline::FIRST,
         };
+        if bits & COPIED != 0 {
+            record.decode_copied(r)?;
+        }
         record.is_of_a_log().then_some(record)
     }
 
@@ -387,6 +439,8 @@ impl Log {
             modified_ms: (segment.max_timestamp < 0).then_some(segment.modified_ms),
             closed: segment.closed,
             version: segment.version,
+            timeline: segment.timeline,
+            stable_end: segment.stable_end,
         });
         let producers = inner.producers.borrow();
         let snapshot = producers.snapshot.clone();
@@ -415,6 +469,8 @@ impl Log {
             damage: inner.damage.borrow().as_deref().cloned(),
             cleaned_upto: inner.cleaned_upto.get(),
             has_gaps: inner.has_gaps.get(),
+            gaps_upto: inner.gaps_upto.get(),
+            timeline: inner.timeline.get(),
         };
         match record.damage {
             None => record,
@@ -424,145 +480,4 @@ impl Log {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use bytes::Bytes;
-    use uuid::Uuid;
-
-    #[test]
-    fn a_record_reads_as_it_was_written_and_never_past_its_end() {
-        let summary = BatchSummary {
-            base_offset: 5,
-            last_offset: 6,
-            producer_id: 7,
-            producer_epoch: -1,
-            base_sequence: 8,
-            last_sequence: 9,
-            max_timestamp: 10,
-            is_transactional: false,
-            marker: None,
-        };
-        let record = PartitionRecord {
-            tp: TopicPartition::new(Uuid::from_u128(1), 3),
-            dropped: false,
-            log_start: 2,
-            tail_offset: 11,
-            end: 12,
-            segments: vec![SegmentRecord {
-                base: 0,
-                durable_len: 4096,
-                len: 5000,
-                max_timestamp: 9,
-                created_ms: 1,
-                modified_ms: None,
-                closed: true,
-                version: 0,
-            }],
-            epochs: vec![(1, 0), (4, 9)],
-            producers: RecoveredProducers {
-                snapshot: Some((11, Bytes::from_static(b"state"))),
-                batches: vec![summary],
-            },
-            aborted: Aborted::default(),
-            damage: Some(Corrupt {
-                file: "f".into(),
-                position: 1,
-                what: "w".into(),
-            }),
-            cleaned_upto: 4,
-            has_gaps: true,
-        };
-        let mut cleaned = record.clone();
-        cleaned.segments[0].durable_len = 5000;
-        cleaned.segments[0].version = 2;
-        let mut whole = record.clone();
-        (whole.cleaned_upto, whole.has_gaps) = (0, false);
-        let mut timeless = cleaned.clone();
-        timeless.segments[0].max_timestamp = -1;
-        timeless.segments[0].modified_ms = Some(7);
-        let mut transactions = timeless.clone();
-        transactions.producers.batches = [None, Some(true), Some(false)]
-            .map(|commits| BatchSummary {
-                is_transactional: true,
-                marker: commits.map(|commits| EndMarker {
-                    commits,
-                    coordinator_epoch: 4,
-                }),
-                ..summary
-            })
-            .to_vec();
-        transactions.aborted.filed.insert(0, 3);
-        transactions.aborted.listed.push(AbortedTransaction {
-            producer_id: 7,
-            first_offset: 5,
-            last_offset: 8,
-        });
-        for record in [record, cleaned, whole, timeless, transactions] {
-            reads_as_written(&record);
-        }
-    }
-
-    fn reads_as_written(record: &PartitionRecord) {
-        let mut w = Writer::default();
-        record.encode(&mut w);
-        let read = PartitionRecord::decode(&mut Reader(&w.0));
-        assert_eq!(read.as_ref(), Some(record));
-        for len in 0..w.len() {
-            assert_eq!(
-                PartitionRecord::decode(&mut Reader(&w.0[..len])),
-                None,
-                "{len} bytes"
-            );
-        }
-    }
-
-    #[test]
-    fn what_no_log_can_have_been_like_is_no_record() {
-        let segment = |base| SegmentRecord {
-            base,
-            durable_len: 10,
-            len: 10,
-            max_timestamp: -1,
-            created_ms: 0,
-            modified_ms: None,
-            closed: true,
-            version: 0,
-        };
-        let sound = PartitionRecord {
-            dropped: false,
-            log_start: 2,
-            tail_offset: 11,
-            end: 12,
-            segments: vec![segment(0), segment(7)],
-            has_gaps: true,
-            ..PartitionRecord::dropped(TopicPartition::new(Uuid::from_u128(1), 3))
-        };
-        type Change = fn(&mut PartitionRecord);
-        let changes: [Change; 10] = [
-            |_| {},
-            |record| record.log_start = -1,
-            |record| record.log_start = 13,
-            |record| record.tail_offset = 13,
-            |record| record.cleaned_upto = 12,
-            |record| record.segments.reverse(),
-            |record| record.segments[1].base = i64::MAX,
-            |record| record.segments[0].durable_len = 11,
-            |record| record.segments[0].closed = false,
-            |record| (record.segments[1].version, record.segments[1].closed) = (1, false),
-        ];
-        for (number, change) in changes.into_iter().enumerate() {
-            let mut record = sound.clone();
-            change(&mut record);
-            let mut w = Writer::default();
-            record.encode(&mut w);
-            let read = PartitionRecord::decode(&mut Reader(&w.0));
-            assert_eq!(read.is_some(), number == 0, "change {number}");
-            // A log out of service may well be like this, and takes no checkpoint along.
-            let kept = record.of_a_damaged_log();
-            let mut w = Writer::default();
-            kept.encode(&mut w);
-            let read = PartitionRecord::decode(&mut Reader(&w.0));
-            assert_eq!(read, Some(kept), "change {number}");
-        }
-    }
-}
+mod tests;

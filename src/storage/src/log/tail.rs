@@ -158,15 +158,14 @@ impl Tail {
             return false;
         };
         let end = self.runs.partition_point(|run| run.span.end <= span.end);
-        let whole = self
-            .runs
-            .get(begin)
-            .is_some_and(|run| run.span.base == span.base)
-            && end > begin
-            && self
-                .runs
-                .get(end - 1)
-                .is_some_and(|run| run.span.end == span.end);
+        let whole =
+            self.runs.get(begin).is_some_and(|run| {
+                (run.span.timeline, run.span.base) == (span.timeline, span.base)
+            }) && end > begin
+                && self
+                    .runs
+                    .get(end - 1)
+                    .is_some_and(|run| run.span.end == span.end);
         if !whole {
             return false;
         }

@@ -1,7 +1,7 @@
 //! What goes into a log and what comes out of it.
 
 use bytes::Bytes;
-use tailwater_record::EndMarker;
+use tailwater_record::{BatchHeader, EndMarker};
 
 use crate::wal::Ticket;
 
@@ -77,6 +77,28 @@ pub struct BatchSummary {
     pub is_transactional: bool,
     /// It is the end of one.
     pub marker: Option<EndMarker>,
+}
+
+impl BatchSummary {
+    /// Of a batch with its offsets in it; `None` if it says nothing of a producer. A batch that compaction has
+    /// emptied opens no transaction, and ends none.
+    #[must_use]
+    pub fn of(header: &BatchHeader, batch: &[u8]) -> Option<Self> {
+        let marker = EndMarker::of_batch(header, batch);
+        let counts =
+            header.has_producer_id() && (marker.is_some() || !header.attributes.is_control());
+        counts.then(|| Self {
+            base_offset: header.base_offset,
+            last_offset: header.last_offset(),
+            producer_id: header.producer_id,
+            producer_epoch: header.producer_epoch,
+            base_sequence: header.base_sequence,
+            last_sequence: header.last_sequence(),
+            max_timestamp: header.max_timestamp,
+            is_transactional: header.attributes.is_transactional() && header.record_count > 0,
+            marker,
+        })
+    }
 }
 
 /// The producer state that a start found: a snapshot, and the batches that came after it.

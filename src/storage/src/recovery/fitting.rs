@@ -65,5 +65,7 @@ pub(super) fn extend_segments(log: &mut SeedLog, run: &SeedRun, now_ms: i64) {
         modified_ms: Some(appended_ms),
         closed: false,
         version: 0,
+        timeline: run.span.timeline,
+        stable_end: 0,
     });
 }

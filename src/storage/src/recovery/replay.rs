@@ -9,12 +9,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use tailwater_record::{EndMarker, batches};
+use tailwater_record::batches;
+use tailwater_shards::planted::{self, Planted};
 
 use super::fitting::{extend_segments, fits_segments, length_fits};
 use super::scan::{LostRange, Sink};
 use crate::error::{Corrupt, StorageError};
-use crate::ids::TopicPartition;
+use crate::ids::{Timeline, TopicPartition};
 use crate::log::{
     Aborted, BatchSummary, Epochs, PartitionRecord, RecoveredProducers, SegmentRecord,
 };
@@ -47,6 +48,8 @@ pub(crate) struct SeedLog {
     pub(crate) cleaned_upto: i64,
     /// Compaction has taken something away.
     pub(crate) has_gaps: bool,
+    pub(crate) gaps_upto: i64,
+    pub(crate) timeline: Timeline,
     /// Damage to copies of what the log has elsewhere.
     pub(crate) noticed: Vec<Corrupt>,
 }
@@ -59,6 +62,11 @@ pub(crate) struct Partition {
     /// Epochs that begin inside runs, and batches of idempotent producers.
     epochs: Vec<(i32, i64)>,
     summaries: Vec<BatchSummary>,
+    /// Epochs that begin by entries of their own.
+    epoch_starts: Vec<(i32, i64)>,
+    gaps_upto: i64,
+    /// A WAL or a witness knows of a truncation, and no checkpoint does.
+    lacks_truncation: bool,
     log_start: i64,
     lost: Vec<(i64, i64, Corrupt)>,
     /// Where it ended at least, as a witness says, and what is lost of its WAL.
@@ -138,7 +146,7 @@ const METADATA_REMEDY: &str = "nobody can tell what they said, and topics may be
 
 impl Sink for Replay {
     fn entry(&mut self, header: &EntryHeader, body: &[u8], file: usize, position: u64) {
-        if self.dropped.contains(&header.tp) {
+        if !self.counts(header.tp, header.timeline) {
             return;
         }
         match header.kind {
@@ -157,12 +165,17 @@ impl Sink for Replay {
                 let number = self.meet_metadata(header);
                 self.metadata.insert(number, Bytes::copy_from_slice(body));
             }
-            EntryKind::Seal => {}
+            EntryKind::EpochStart => {
+                let partition = self.partitions.entry(header.tp).or_default();
+                let epoch = i32::try_from(header.segment).ok();
+                partition.epoch_starts.extend(epoch.zip(Some(header.base)));
+            }
+            EntryKind::Seal | EntryKind::Truncated => {}
         }
     }
 
     fn lost(&mut self, header: &EntryHeader, damage: &Corrupt) {
-        if self.dropped.contains(&header.tp) {
+        if !self.counts(header.tp, header.timeline) {
             return;
         }
         match header.kind {
@@ -176,7 +189,10 @@ impl Sink for Replay {
                 let number = self.meet_metadata(header);
                 self.lost_metadata.insert(number, damage.clone());
             }
-            EntryKind::LogStart | EntryKind::Seal => self.lost_unknown.push(damage.clone()),
+            EntryKind::LogStart
+            | EntryKind::Seal
+            | EntryKind::Truncated
+            | EntryKind::EpochStart => self.lost_unknown.push(damage.clone()),
         }
     }
 
@@ -212,8 +228,11 @@ impl Partition {
         for batch in batches(body) {
             let Ok(found) = batch else { break };
             let batch = found.header;
-            if batch.base_offset != next || batch.last_offset_delta < 0 {
+            if batch.base_offset < next || batch.last_offset_delta < 0 {
                 break;
+            }
+            if batch.base_offset > next {
+                self.gaps_upto = self.gaps_upto.max(batch.base_offset);
             }
             next = batch.next_offset();
             if last_epoch != Some(batch.partition_leader_epoch) {
@@ -221,28 +240,9 @@ impl Partition {
                 self.epochs
                     .push((batch.partition_leader_epoch, batch.base_offset));
             }
-            if batch.has_producer_id() {
-                self.summaries.push(BatchSummary {
-                    base_offset: batch.base_offset,
-                    last_offset: batch.last_offset(),
-                    producer_id: batch.producer_id,
-                    producer_epoch: batch.producer_epoch,
-                    base_sequence: batch.base_sequence,
-                    last_sequence: batch.last_sequence(),
-                    max_timestamp: batch.max_timestamp,
-                    is_transactional: batch.attributes.is_transactional(),
-                    marker: EndMarker::of_batch(&batch, body.get(found.range).unwrap_or_default()),
-                });
-            }
+            let bytes = body.get(found.range).unwrap_or_default();
+            self.summaries.extend(BatchSummary::of(&batch, bytes));
         }
-        let span = Span {
-            base: header.base,
-            end: header.end,
-            segment: header.segment,
-            position: header.position,
-            max_timestamp: header.max_timestamp,
-            appended_ms: header.appended_ms,
-        };
         // A body under a right checksum that does not hold the batches it names was never ours.
         if next != header.end || header.base < 0 || header.segment > header.base {
             let what = "a run does not hold the batches that it names".to_owned();
@@ -255,7 +255,7 @@ impl Partition {
             return;
         }
         self.runs.push(SeedRun {
-            span,
+            span: Span::of(header),
             len: header.body_len,
             file,
             position,
@@ -285,6 +285,8 @@ impl Partition {
             log.damage = record.damage;
             log.cleaned_upto = record.cleaned_upto;
             log.has_gaps = record.has_gaps;
+            log.gaps_upto = record.gaps_upto;
+            log.timeline = record.timeline;
             expected_end = record.end;
             epochs = record.epochs;
         }
@@ -316,6 +318,7 @@ impl Partition {
         let elsewhere = self.lost.drain(..).filter(|(_, end, _)| *end <= log.end);
         log.noticed = elsewhere.map(|(_, _, damage)| damage).collect();
         log.log_start = log.log_start.max(self.log_start).min(log.end);
+        log.gaps_upto = log.gaps_upto.max(self.gaps_upto);
         log.epochs.trim_start(log.log_start);
         // Nothing is left of it, and its file may be removed: what comes next begins another.
         if log.log_start == log.end
@@ -371,9 +374,13 @@ impl Partition {
     fn take_epochs_and_producers(&mut self, log: &mut SeedLog, known: Vec<(i32, i64)>) {
         let end = log.end;
         log.epochs = Epochs::from_entries(known);
+        self.epochs.retain(|(_, start)| *start < end);
+        self.epoch_starts
+            .retain(|(_, start)| (0..=end).contains(start));
+        self.epochs.append(&mut self.epoch_starts);
         self.epochs
             .sort_unstable_by_key(|(epoch, start)| (*start, *epoch));
-        for (epoch, start) in self.epochs.iter().filter(|(_, start)| *start < end) {
+        for (epoch, start) in &self.epochs {
             log.epochs.begin(*epoch, *start);
         }
         let upto = log.producers.snapshot.as_ref().map_or(0, |(upto, _)| *upto);
@@ -395,6 +402,15 @@ impl Partition {
         expected_end: i64,
         replay: &Replay,
     ) -> Option<Corrupt> {
+        if self.lacks_truncation {
+            let (file, position) = replay.missing_in();
+            let what = format!("the checkpoint of a truncation of {tp} is missing");
+            return Some(Corrupt {
+                file,
+                position,
+                what,
+            });
+        }
         let named = self.lost.iter().find(|(_, end, _)| *end > log.end);
         if let Some((_, _, damage)) = named {
             return Some(damage.clone());
@@ -431,6 +447,19 @@ impl Partition {
 }
 
 impl Replay {
+    /// Whether what is said of a partition in that timeline is of the log that its checkpoint knows.
+    fn counts(&mut self, tp: TopicPartition, timeline: Timeline) -> bool {
+        if self.dropped.contains(&tp) {
+            return false;
+        }
+        let record = self.partitions.get(&tp).and_then(|own| own.record.as_ref());
+        let known = record.map_or(Timeline::FIRST, |record| record.timeline);
+        if timeline > known {
+            self.partitions.entry(tp).or_default().lacks_truncation = true;
+        }
+        timeline == known || planted::is(Planted::OldTimelineReplayed)
+    }
+
     /// Compares what the WAL has said, which was walked just now, with what its witness says. What
     /// lies below the LSN the checkpoint knows.
     pub(crate) fn compare(&mut self, witness: Option<&Testimony>, from_lsn: u64) {
@@ -438,7 +467,7 @@ impl Replay {
         let Some(witness) = witness else { return };
         let last = lost.last().map(|lost| &lost.damage);
         for row in witness.rows.iter().filter(|row| row.lsn >= from_lsn) {
-            if self.dropped.contains(&row.tp) {
+            if !self.counts(row.tp, row.timeline) {
                 continue;
             }
             // The last range that begins at or before it holds it, if any does.

@@ -12,7 +12,7 @@ use tailwater_shards::{File, OpenOptions, footprint};
 
 use super::SegmentName;
 use super::index::MemIndex;
-use crate::ids::TopicPartition;
+use crate::ids::{Timeline, TopicPartition};
 
 /// Cold reads are of this size, aligned to it.
 pub(crate) const CHUNK_BYTES: u64 = 256 << 10;
@@ -32,7 +32,7 @@ pub(crate) enum Key {
     /// The `n`-th chunk of a segment.
     Chunk(TopicPartition, SegmentName, u64),
     /// The run with this base offset, from the WAL.
-    Run(TopicPartition, i64),
+    Run(TopicPartition, Timeline, i64),
     /// A complete segment's index.
     Index(TopicPartition, SegmentName),
     /// The aborted transactions of a complete segment.
@@ -298,7 +298,7 @@ mod tests {
             topic: Uuid::from_u128(1),
             partition: 0,
         };
-        Key::Run(tp, base)
+        Key::Run(tp, Timeline::FIRST, base)
     }
 
     #[test]

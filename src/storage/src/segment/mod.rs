@@ -9,30 +9,25 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use self::index::MemIndex;
-use crate::ids::TopicPartition;
+use crate::ids::{Timeline, TopicPartition};
 
 /// A segment's file among those of its partition: each cleaning gives what it made of a segment a
 /// version of its own, so that no file is ever written anew while it is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SegmentName {
     pub(crate) base: i64,
+    /// That in which it was begun, or cut.
+    pub(crate) timeline: Timeline,
     /// 0 as appended.
     pub(crate) version: u32,
 }
 
 impl SegmentName {
-    /// That of a segment as it is appended to.
-    pub(crate) fn appended(base: i64) -> Self {
-        Self { base, version: 0 }
-    }
-
     /// Whether a batch with this offset may come where `next` is the least that can: cleaning leaves
-    /// gaps, and never changes the order.
-    pub(crate) fn follows(self, next: i64, base_offset: i64) -> bool {
-        match self.version {
-            0 => base_offset == next,
-            _ => base_offset >= next,
-        }
+    /// gaps, and never changes the order. So has the source of a copy, up to `gaps_upto`.
+    pub(crate) fn follows(self, next: i64, base_offset: i64, gaps_upto: i64) -> bool {
+        let may_skip = self.version > 0 || base_offset <= gaps_upto;
+        base_offset == next || (base_offset > next && may_skip)
     }
 
     /// Reads a file's name; `None` for one that is no segment's.
@@ -41,9 +36,11 @@ impl SegmentName {
             .strip_suffix(".log")
             .or_else(|| name.strip_suffix(".index"))
             .or_else(|| name.strip_suffix(".aborted"))?;
-        let (base, version) = stem.split_once('.').unwrap_or((stem, "0"));
+        let (first, timeline) = stem.split_once(".t").unwrap_or((stem, "0"));
+        let (base, version) = first.split_once('.').unwrap_or((first, "0"));
         let parsed = Self {
             base: base.parse().ok()?,
+            timeline: Timeline(timeline.parse().ok()?),
             version: version.parse().ok()?,
         };
         (parsed.stem() == stem).then_some(parsed)
@@ -51,10 +48,14 @@ impl SegmentName {
 
     /// Kafka takes the base offset from what is before the first point.
     pub(crate) fn stem(self) -> String {
-        match self.version {
-            0 => format!("{:020}", self.base),
-            version => format!("{:020}.{version}", self.base),
+        let mut stem = format!("{:020}", self.base);
+        if self.version > 0 {
+            stem += &format!(".{}", self.version);
         }
+        if self.timeline > Timeline::FIRST {
+            stem += &format!(".t{}", self.timeline.0);
+        }
+        stem
     }
 }
 
@@ -65,8 +66,10 @@ pub(crate) type Lease = Rc<()>;
 #[derive(Debug, Clone)]
 pub(crate) struct Segment {
     pub(crate) base: i64,
-    /// How often it was cleaned. Of a segment that never was, the batches follow each other without
-    /// a gap.
+    pub(crate) timeline: Timeline,
+    /// When it began, no transaction was open below this offset. 0 where nobody has said more.
+    pub(crate) stable_end: i64,
+    /// How often it was cleaned.
     pub(crate) version: u32,
     pub(crate) lease: Lease,
     /// Bytes appended to it, wherever they are.
@@ -85,9 +88,11 @@ pub(crate) struct Segment {
 }
 
 impl Segment {
-    pub(crate) fn new(base: i64, created_ms: i64) -> Self {
+    pub(crate) fn new(base: i64, timeline: Timeline, created_ms: i64) -> Self {
         Self {
             base,
+            timeline,
+            stable_end: 0,
             version: 0,
             lease: Lease::default(),
             len: 0,
@@ -103,6 +108,7 @@ impl Segment {
     pub(crate) fn name(&self) -> SegmentName {
         SegmentName {
             base: self.base,
+            timeline: self.timeline,
             version: self.version,
         }
     }
@@ -144,8 +150,14 @@ mod tests {
 
     #[test]
     fn a_name_reads_as_it_was_written_and_no_other_is_one() {
-        for (base, version) in [(0, 0), (17, 0), (17, 3), (i64::MAX, u32::MAX)] {
-            let name = SegmentName { base, version };
+        for (base, timeline, version) in
+            [(0, 0, 0), (17, 2, 0), (17, 0, 3), (i64::MAX, 9, u32::MAX)]
+        {
+            let name = SegmentName {
+                base,
+                timeline: Timeline(timeline),
+                version,
+            };
             for kind in ["log", "index", "aborted"] {
                 let file = format!("{}.{kind}", name.stem());
                 assert_eq!(SegmentName::parse(&file), Some(name));

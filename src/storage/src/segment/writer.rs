@@ -51,8 +51,7 @@ async fn write_segment(
     next: &WriteBehind,
 ) -> Result<u64, StorageError> {
     let tp = log.topic_partition();
-    let name = SegmentName::appended(next.base);
-    let path = log_path(&shared.config.data_dir, tp, name);
+    let path = log_path(&shared.config.data_dir, tp, next.name);
     let file = match open(shared, &path, next.from == 0).await {
         Err(error) if next.from > 0 && error.is_not_found() => {
             return gone(shared, log, path, next).await;
@@ -88,7 +87,7 @@ async fn write_segment(
     file.close().await;
     if next.completes {
         write_index(shared, log, next).await?;
-        log.write_aborted(shared, next.base, next.end).await?;
+        log.write_aborted(shared, next.name, next.end).await?;
     }
     log.written_behind(next);
     Ok(next.upto - next.from)
@@ -106,7 +105,7 @@ async fn write_steps(
     while at < next.upto {
         let step = shared.next_step(next.upto - next.from);
         let end = next.upto.min(at + step.bytes);
-        let Some(buf) = collect(log, next.base, at, end).await? else {
+        let Some(buf) = collect(log, next.name.base, at, end).await? else {
             return Ok(false);
         };
         file.write(IoClass::WriteBehind, at, &buf.freeze())
@@ -141,7 +140,7 @@ async fn gone(
 ) -> Result<u64, StorageError> {
     let mut is_trimmed = log.is_dropped();
     for name in log.trim() {
-        is_trimmed |= name.base == next.base;
+        is_trimmed |= name == next.name;
         remove_segment(shared, log, name).await?;
     }
     if is_trimmed {
@@ -297,18 +296,17 @@ async fn write_index(shared: &Shared, log: &Log, next: &WriteBehind) -> Result<(
         return Ok(());
     };
     let tp = log.topic_partition();
-    let path = index_path(
-        &shared.config.data_dir,
-        tp,
-        SegmentName::appended(next.base),
-    );
+    let path = index_path(&shared.config.data_dir, tp, next.name);
     let whole = index.borrow().is_whole();
     if !whole {
         return remove_torn_index(&path).await;
     }
-    let buf = index
-        .borrow()
-        .encode(shared.cluster_id, shared.generation, next.base, next.upto);
+    let buf = index.borrow().encode(
+        shared.cluster_id,
+        shared.generation,
+        next.name.base,
+        next.upto,
+    );
     write_small(&path, &buf, IoClass::WriteBehind)
         .await
         .map_err(StorageError::io("cannot write", &path))

@@ -11,7 +11,7 @@ use uuid::Uuid;
 use super::format::{
     COMMIT_HEADER_BYTES, CommitHeader, ENTRY_HEADER_BYTES, EntryHeader, EntryKind,
 };
-use super::gather::{CarryItem, Item, Span};
+use super::gather::{CarryItem, Item, Mark, Span};
 use crate::fields::{blocks, crc};
 use crate::ids::{Generation, TopicPartition};
 use crate::log::Log;
@@ -19,7 +19,7 @@ use crate::log::Log;
 /// An entry of a commit being built.
 pub(crate) struct PlannedEntry {
     pub(crate) header: EntryHeader,
-    /// For runs and log starts: whose they are.
+    /// For runs and marks: whose they are.
     pub(crate) log: Option<Log>,
 }
 
@@ -38,6 +38,7 @@ fn run_header(kind: EntryKind, tp: TopicPartition, span: &Span, len: usize) -> E
     EntryHeader {
         kind,
         tp,
+        timeline: span.timeline,
         base: span.base,
         end: span.end,
         segment: span.segment,
@@ -47,6 +48,19 @@ fn run_header(kind: EntryKind, tp: TopicPartition, span: &Span, len: usize) -> E
         body_offset: 0,
         body_len: u32::try_from(len).expect("a commit is far below 4 GiB"),
         body_crc: 0,
+    }
+}
+
+fn mark_header(log: &Log, mark: Mark, offset: i64) -> EntryHeader {
+    let (kind, segment) = match mark {
+        Mark::LogStart => (EntryKind::LogStart, 0),
+        Mark::Truncated => (EntryKind::Truncated, 0),
+        Mark::EpochStart(epoch) => (EntryKind::EpochStart, i64::from(epoch)),
+    };
+    EntryHeader {
+        timeline: log.timeline(),
+        segment,
+        ..EntryHeader::plain(kind, log.topic_partition(), offset, offset)
     }
 }
 
@@ -78,14 +92,10 @@ impl Plan {
                         log: Some(log.clone()),
                     }
                 }
-                Item::LogStart { log, offset } => {
-                    let tp = log.topic_partition();
-                    let header = EntryHeader::plain(EntryKind::LogStart, tp, *offset, *offset);
-                    PlannedEntry {
-                        header,
-                        log: Some(log.clone()),
-                    }
-                }
+                Item::Mark { log, mark, offset } => PlannedEntry {
+                    header: mark_header(log, *mark, *offset),
+                    log: Some(log.clone()),
+                },
                 Item::Metadata { number, body } => {
                     let tp = TopicPartition::new(Uuid::nil(), 0);
                     let number = i64::try_from(*number).expect("far below 2^63");
@@ -195,10 +205,10 @@ pub(crate) fn build_items(plan: &mut Plan, items: &[Item], chain: Chain) -> Buil
     let mut at = plan.head_bytes();
     for item in placed {
         let len = item.body().map_or(0, <[u8]>::len);
-        if let Item::Batch { span, epoch, .. } = item {
+        if let Item::Batch { stamp, .. } = item {
             let place = &mut buf[at..at + len];
-            set_base_offset(place, span.base);
-            set_leader_epoch(place, *epoch);
+            set_base_offset(place, stamp.base_offset);
+            set_leader_epoch(place, stamp.epoch);
         }
         at += len;
     }

@@ -12,6 +12,7 @@ use tailwater_shards::{Counter, Instant, count, now, sleep_until, spawn, timeout
 
 use super::cache::CachedRuns;
 use super::commit::{Built, Chain, Plan, build_carries, build_headers, build_items};
+use super::format::EntryKind;
 use super::gather::{CarryItem, Item, List, partition_of};
 use super::outgoing::Outgoing;
 use super::progress::{CarriedTo, Flight, Touched};
@@ -388,7 +389,7 @@ impl Wal {
                 touched.push(Touched {
                     log: log.clone(),
                     end: None,
-                    log_start: Some(header.base),
+                    log_start: (header.kind == EntryKind::LogStart).then_some(header.base),
                     bytes: 0,
                 });
                 continue;

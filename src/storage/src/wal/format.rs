@@ -10,7 +10,7 @@ use tailwater_shards::planted::{self, Planted};
 use uuid::Uuid;
 
 use crate::fields::{Reader, crc};
-use crate::ids::{Generation, TopicPartition};
+use crate::ids::{Generation, Timeline, TopicPartition};
 
 pub(crate) const COMMIT_HEADER_BYTES: usize = 96;
 pub(crate) const ENTRY_HEADER_BYTES: usize = 96;
@@ -111,10 +111,14 @@ pub(crate) enum EntryKind {
     Seal,
     /// The metadata entry number `base`.
     Metadata,
+    /// The partition was truncated to `base`, as a durable checkpoint says: the first entry of its timeline.
+    Truncated,
+    /// The partition's leader epoch `segment` begins at `base`.
+    EpochStart,
 }
 
 impl EntryKind {
-    // 6, 7 and 8 are reserved for truncate, epoch start and extern.
+    // 8 is reserved for extern.
     fn code(self) -> u8 {
         match self {
             EntryKind::Run => 1,
@@ -122,6 +126,8 @@ impl EntryKind {
             EntryKind::LogStart => 3,
             EntryKind::Seal => 4,
             EntryKind::Metadata => 5,
+            EntryKind::Truncated => 6,
+            EntryKind::EpochStart => 7,
         }
     }
 
@@ -132,6 +138,8 @@ impl EntryKind {
             3 => EntryKind::LogStart,
             4 => EntryKind::Seal,
             5 => EntryKind::Metadata,
+            6 => EntryKind::Truncated,
+            7 => EntryKind::EpochStart,
             _ => return None,
         })
     }
@@ -147,6 +155,7 @@ impl EntryKind {
 pub(crate) struct EntryHeader {
     pub(crate) kind: EntryKind,
     pub(crate) tp: TopicPartition,
+    pub(crate) timeline: Timeline,
     pub(crate) base: i64,
     pub(crate) end: i64,
     pub(crate) segment: i64,
@@ -167,6 +176,7 @@ impl EntryHeader {
         Self {
             kind,
             tp,
+            timeline: Timeline::FIRST,
             base,
             end,
             segment: 0,
@@ -194,6 +204,7 @@ impl EntryHeader {
         w.put_u32_le(self.body_len);
         w.put_u32_le(self.body_crc);
         w.put_i64_le(self.appended_ms);
+        w.put_u32_le(self.timeline.0);
         w.fill(0);
         seal(into);
     }
@@ -222,6 +233,7 @@ impl EntryHeader {
             body_len: r.u32()?,
             body_crc: r.u32()?,
             appended_ms: r.i64()?,
+            timeline: Timeline(r.u32()?),
         })
     }
 

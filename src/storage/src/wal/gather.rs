@@ -8,13 +8,15 @@ use std::rc::Rc;
 use bytes::Bytes;
 use tailwater_shards::sync::Notify;
 
-use super::format::{COMMIT_HEADER_BYTES, ENTRY_HEADER_BYTES};
-use crate::ids::TopicPartition;
+use super::format::{COMMIT_HEADER_BYTES, ENTRY_HEADER_BYTES, EntryHeader};
+use crate::ids::{Timeline, TopicPartition};
 use crate::log::Log;
 
 /// Where a batch or run stands in its partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Span {
+    pub(crate) timeline: Timeline,
+    /// Where the log ended before it: a gap before its first batch belongs to it.
     pub(crate) base: i64,
     pub(crate) end: i64,
     /// The base offset of its segment, and the byte position in it.
@@ -26,6 +28,19 @@ pub(crate) struct Span {
 }
 
 impl Span {
+    /// That of a run's entry.
+    pub(crate) fn of(header: &EntryHeader) -> Self {
+        Self {
+            timeline: header.timeline,
+            base: header.base,
+            end: header.end,
+            segment: header.segment,
+            position: header.position,
+            max_timestamp: header.max_timestamp,
+            appended_ms: header.appended_ms,
+        }
+    }
+
     /// When its last batch was appended: `now_ms` if that is not known.
     pub(crate) fn appended_or(&self, now_ms: i64) -> i64 {
         match self.appended_ms {
@@ -35,16 +50,32 @@ impl Span {
     }
 }
 
+/// What a batch's header gets when it is copied into its commit.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Stamp {
+    pub(crate) base_offset: i64,
+    pub(crate) epoch: i32,
+}
+
+/// What happens to a log at an offset, without records.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Mark {
+    LogStart,
+    Truncated,
+    EpochStart(i32),
+}
+
 /// One append.
 pub(crate) enum Item {
     Batch {
         log: Log,
         body: Bytes,
         span: Span,
-        epoch: i32,
+        stamp: Stamp,
     },
-    LogStart {
+    Mark {
         log: Log,
+        mark: Mark,
         offset: i64,
     },
     Metadata {
@@ -58,7 +89,7 @@ impl Item {
     pub(crate) fn body(&self) -> Option<&[u8]> {
         match self {
             Item::Batch { body, .. } | Item::Metadata { body, .. } => Some(body),
-            Item::LogStart { .. } => None,
+            Item::Mark { .. } => None,
         }
     }
 
@@ -243,7 +274,7 @@ impl Gather {
 /// The partition whose place an item changes, for the file's notes.
 pub(crate) fn partition_of(item: &Item) -> Option<TopicPartition> {
     match item {
-        Item::Batch { log, .. } | Item::LogStart { log, .. } => Some(log.topic_partition()),
+        Item::Batch { log, .. } | Item::Mark { log, .. } => Some(log.topic_partition()),
         Item::Metadata { .. } => None,
     }
 }

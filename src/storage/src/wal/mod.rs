@@ -238,7 +238,7 @@ impl Wal {
             urgent: cached.is_none_or(|delay| delay.is_zero()),
             cached: cached.is_some(),
         };
-        let may_delete = matches!(item, Item::Metadata { .. } | Item::LogStart { .. });
+        let may_delete = matches!(item, Item::Metadata { .. } | Item::Mark { .. });
         let seq = self
             .gather
             .borrow_mut()

@@ -14,6 +14,7 @@
 #![deny(clippy::indexing_slicing)]
 
 use std::cell::{Cell, RefCell};
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -27,10 +28,11 @@ use crate::checkpoint::reader::read_whole;
 use crate::error::StorageError;
 use crate::fields::{Reader, Writer, blocks, crc};
 use crate::file_header::{FileHeader, HeaderProblem, Kind};
-use crate::ids::{Generation, TopicPartition};
+use crate::ids::{Generation, Timeline, TopicPartition};
 
 /// How many logs a slot names.
-const ROWS_MAX: usize = 740;
+const ROWS_MAX: usize = 680;
+/// Without its timeline: those stand behind all rows, and the first versions have none.
 const ROW_BYTES: usize = 44;
 pub(crate) const SLOT_BYTES: usize = 32 << 10;
 /// Before a slot's sum counts: the sum and the length of what it covers.
@@ -41,6 +43,7 @@ const SLOT_MAGIC: u32 = 0x5457_6e64;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Row {
     pub(crate) tp: TopicPartition,
+    pub(crate) timeline: Timeline,
     pub(crate) end: i64,
     pub(crate) log_start: i64,
     pub(crate) lsn: u64,
@@ -109,6 +112,7 @@ impl Testimony {
             w.i64(row.log_start);
             w.u64(row.lsn);
         }
+        self.rows.iter().for_each(|row| w.u32(row.timeline.0));
         assert!(SUM_BYTES + w.len() <= SLOT_BYTES, "its rows are bounded");
         let mut buf = DmaBuf::zeroed(blocks(SUM_BYTES + w.len()));
         let (sum, rest) = buf.split_at_mut(SUM_BYTES);
@@ -143,6 +147,7 @@ impl Testimony {
         for _ in 0..r.count(ROW_BYTES)? {
             let row = Row {
                 tp: TopicPartition::new(r.uuid()?, r.i32()?),
+                timeline: Timeline::FIRST,
                 end: r.i64()?,
                 log_start: r.i64()?,
                 lsn: r.u62()?,
@@ -152,6 +157,9 @@ impl Testimony {
                 return None;
             }
             found.rows.push(row);
+        }
+        for row in &mut found.rows {
+            row.timeline = Timeline(r.u32().unwrap_or(0));
         }
         Some(found)
     }
@@ -208,6 +216,7 @@ pub(crate) async fn read_all(
 
 #[derive(Debug, Clone, Copy)]
 struct End {
+    timeline: Timeline,
     end: i64,
     log_start: i64,
     lsn: u64,
@@ -227,11 +236,18 @@ impl Ends {
     fn note(&mut self, flight: &Flight) {
         for touched in &flight.touched {
             let tp = touched.log.topic_partition();
-            self.note_log(tp, touched.end, touched.log_start, flight.lsn);
+            self.note_log(
+                tp,
+                touched.log.timeline(),
+                touched.end,
+                touched.log_start,
+                flight.lsn,
+            );
         }
         for carried in &flight.carried {
             let tp = carried.item.log.topic_partition();
-            self.note_log(tp, Some(carried.item.span.end), None, flight.lsn);
+            let span = &carried.item.span;
+            self.note_log(tp, span.timeline, Some(span.end), None, flight.lsn);
         }
         self.metadata_end = self.metadata_end.max(flight.metadata_end);
         self.durable_lsn = self.durable_lsn.max(flight.end_lsn);
@@ -240,13 +256,26 @@ impl Ends {
         }
     }
 
-    fn note_log(&mut self, tp: TopicPartition, end: Option<i64>, log_start: Option<i64>, lsn: u64) {
+    fn note_log(
+        &mut self,
+        tp: TopicPartition,
+        timeline: Timeline,
+        end: Option<i64>,
+        log_start: Option<i64>,
+        lsn: u64,
+    ) {
         let unknown = End {
+            timeline,
             end: 0,
             log_start: 0,
             lsn,
         };
         let row = self.rows.entry(tp).or_insert(unknown);
+        match timeline.cmp(&row.timeline) {
+            Ordering::Less => return,
+            Ordering::Equal => {}
+            Ordering::Greater => *row = unknown,
+        }
         row.log_start = row.log_start.max(log_start.unwrap_or(0));
         // What a log start passes was appended before it.
         row.end = row.end.max(end.unwrap_or(0)).max(row.log_start);
@@ -274,6 +303,7 @@ impl Ends {
         self.seq += 1;
         let row = |(tp, row): (&TopicPartition, &End)| Row {
             tp: *tp,
+            timeline: row.timeline,
             end: row.end,
             log_start: row.log_start,
             lsn: row.lsn,
@@ -449,7 +479,7 @@ mod tests {
         let mut ends = Ends::default();
         for partition in 0..logs {
             let lsn = u64::try_from(partition).unwrap() * 4096;
-            ends.note_log(tp(partition), Some(7), None, lsn);
+            ends.note_log(tp(partition), Timeline(2), Some(7), None, lsn);
             ends.durable_lsn = lsn + 4096;
         }
         ends
@@ -463,7 +493,7 @@ mod tests {
         assert_eq!(Testimony::decode(&slot, id, KEY), Some(said));
         assert_eq!(Testimony::decode(&slot, Uuid::nil(), KEY), None);
         assert_eq!(Testimony::decode(&slot, id, (Generation(4), 1)), None);
-        for at in 0..158 {
+        for at in 0..166 {
             let mut damaged = slot.to_vec();
             damaged[at] ^= 1;
             assert_eq!(Testimony::decode(&damaged, id, KEY), None, "byte {at}");
@@ -494,7 +524,7 @@ mod tests {
     fn a_commit_of_more_logs_than_a_slot_has_room_for_is_not_accounted_for() {
         let mut ends = Ends::default();
         for partition in 0..i32::try_from(2 * ROWS_MAX).unwrap() {
-            ends.note_log(tp(partition), Some(1), None, 8192);
+            ends.note_log(tp(partition), Timeline(2), Some(1), None, 8192);
         }
         ends.durable_lsn = 1 << 20;
         let said = ends.testimony(0);

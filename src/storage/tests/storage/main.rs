@@ -30,4 +30,5 @@ mod rot;
 mod solo;
 mod staging;
 mod starts;
+mod truncation;
 mod witness;

@@ -10,7 +10,10 @@ use tailwater_shards::planted::{self, Planted};
 use crate::{compaction, corruption, crashes, reads, rot};
 
 /// The bugs that can be planted in storage and lie within reach of its own histories.
-const BUGS: [Planted; 36] = [
+const BUGS: [Planted; 39] = [
+    Planted::TruncationNotCheckpointed,
+    Planted::OldTimelineReplayed,
+    Planted::ReadCrossesTruncation,
     Planted::AckBeforeSync,
     Planted::SyncCoversLaterWrites,
     Planted::WalFreedTooEarly,
@@ -58,6 +61,13 @@ const OF_COMPACTION: [Planted; 5] = [
     Planted::LastSequenceCleaned,
 ];
 
+/// Those of truncation, likewise.
+const OF_TRUNCATION: [Planted; 3] = [
+    Planted::TruncationNotCheckpointed,
+    Planted::OldTimelineReplayed,
+    Planted::ReadCrossesTruncation,
+];
+
 /// No bug is given more seeds than these.
 const SEEDS_MAX: u64 = 3000;
 
@@ -80,6 +90,7 @@ fn failure(bug: Planted, seed: u64) -> Option<String> {
         // Rot seldom meets an index that is read again.
         _ if bug == Planted::DamagedIndexTrusted => reads::a_bit_of_an_index_rots(seed),
         _ if OF_COMPACTION.contains(&bug) => compaction::history(seed),
+        _ if OF_TRUNCATION.contains(&bug) => crate::truncation::history(seed),
         3 if (seed / 4).is_multiple_of(2) => rot::history(seed / 8),
         3 => rot::end_is_lost(seed / 8),
         _ => crashes::history(seed),

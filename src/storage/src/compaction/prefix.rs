@@ -1,0 +1,48 @@
+//! What a truncation leaves of a segment: its first batches, copied into a new file as a cleaning copies them.
+
+use std::rc::Rc;
+
+use super::Halt;
+use super::new_segment::NewSegment;
+use super::reader::SegmentReader;
+use crate::log::{CleanSource, Log};
+use crate::segment::{Segment, SegmentName};
+use crate::storage::Shared;
+
+/// Makes a durable segment of the batches that lie wholly below `offset`, for the log's next timeline, and tells
+/// where they end. No segment if none of them reaches the log start.
+pub(crate) async fn copy_below(
+    shared: &Rc<Shared>,
+    log: &Log,
+    source: &CleanSource,
+    offset: i64,
+) -> Result<(Option<Segment>, i64), Halt> {
+    if shared.is_full() || !shared.disk_room.take(source.len) {
+        return Err(Halt::NoRoom);
+    }
+    let name = SegmentName {
+        timeline: log.timeline().next(),
+        ..source.name
+    };
+    let mut new = NewSegment::new(shared, log, name);
+    let copied = async {
+        let mut reader = SegmentReader::open(shared, log, source).await?;
+        let mut end = name.base;
+        while let Some((header, batch)) = reader.next().await?
+            && header.next_offset() <= offset
+        {
+            new.push(&header, batch).await?;
+            end = header.next_offset();
+        }
+        reader.close().await;
+        if end <= log.log_start() {
+            return Ok((None, end));
+        }
+        Ok((new.finish(std::slice::from_ref(source)).await?, end))
+    };
+    let copied = copied.await;
+    if !matches!(copied, Ok((Some(_), _))) {
+        new.abandon().await;
+    }
+    copied
+}

@@ -1,0 +1,306 @@
+//! A log goes back: its end is cut off, or all of it is dropped. (docs/decisions/truncation.md)
+//!
+//! Invariants: no file is changed in place; one checkpoint decides between the old log and the new one; nothing
+//! of a timeline is in the WAL before that checkpoint is durable, and no old file goes before.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::{fatal, spawn};
+
+use super::compact::source;
+use super::{AbortedTransaction, CleanSource, Doomed, Epochs, Log, RecoveredProducers, Tail};
+use crate::background::pause;
+use crate::compaction::{self, Halt};
+use crate::error::{ReadError, StorageError};
+use crate::ids::Timeline;
+use crate::segment::Segment;
+use crate::segment::writer::{remove_segment, write_behind};
+use crate::storage::Shared;
+use crate::wal::gather::{Item, Mark};
+use crate::write_behind::checkpoint;
+
+/// How long a checkpoint that found no room waits for its next try.
+const CHECKPOINT_PAUSE: Duration = Duration::from_millis(20);
+
+/// How far a log goes back.
+#[derive(Clone, Copy)]
+enum Target {
+    /// Batches stay that lie wholly below this offset.
+    Below(i64),
+    /// Nothing stays, and the log begins at this offset.
+    EmptyAt(i64),
+}
+
+/// What is left of a log.
+enum Remains {
+    Nothing {
+        at: i64,
+    },
+    Prefix {
+        /// The segments that begin below stay as they are.
+        whole_below: i64,
+        /// What stays of the one that begins there, and the transactions that were aborted in that part.
+        cut: Option<(Segment, Vec<AbortedTransaction>)>,
+        end: i64,
+    },
+}
+
+impl Log {
+    /// Removes every batch that reaches `offset` or lies above it, and every epoch that began there. Returns the
+    /// new end, which is below `offset` if that lay inside a batch or a gap; the log start goes down with it if it
+    /// must. When this returns, the truncation survives a power cut.
+    ///
+    /// `on_cut` is called with the new end at the moment of the change, if there is one: from then on the
+    /// function of [`Log::set_producer_snapshot`] has to tell the producers as of that end. Await this to its
+    /// end unless the shard stops: until then the log takes no appends.
+    ///
+    /// # Errors
+    /// No room on the disk, damage or failed I/O leave the log as it was. After
+    /// [`StorageError::ShuttingDown`] the next start finds the old log or the new one.
+    ///
+    /// # Panics
+    /// If `offset` is negative, or nobody has taken the producers that the start found.
+    pub async fn truncate_to(
+        &self,
+        offset: i64,
+        on_cut: impl FnOnce(i64),
+    ) -> Result<i64, StorageError> {
+        assert!(offset >= 0, "offsets begin at 0");
+        self.check_changeable()?;
+        let end = self.inner.appended.get();
+        let last_began = self
+            .inner
+            .state
+            .borrow()
+            .epochs
+            .entries()
+            .last()
+            .map(|(_, start)| *start);
+        if offset >= end && last_began.is_none_or(|start| start < offset) {
+            return Ok(end);
+        }
+        let target = match offset > self.log_start() {
+            true => Target::Below(offset),
+            false => Target::EmptyAt(offset),
+        };
+        Box::pin(self.go_back(target, Box::new(on_cut))).await
+    }
+
+    /// Drops all records and epochs, and begins anew at `offset`, below the old end or above it. Otherwise as
+    /// [`Log::truncate_to`].
+    ///
+    /// # Errors
+    /// As there.
+    ///
+    /// # Panics
+    /// As there.
+    pub async fn restart_at(
+        &self,
+        offset: i64,
+        on_cut: impl FnOnce(i64),
+    ) -> Result<i64, StorageError> {
+        assert!(offset >= 0, "offsets begin at 0");
+        self.check_changeable()?;
+        Box::pin(self.go_back(Target::EmptyAt(offset), Box::new(on_cut))).await
+    }
+
+    /// From where to read so as to meet the first batch of every transaction that is open at `offset`.
+    #[must_use]
+    pub fn replay_from(&self, offset: i64) -> i64 {
+        let state = self.inner.state.borrow();
+        let before = state
+            .segments
+            .iter()
+            .filter(|segment| segment.base < offset);
+        before
+            .map(|segment| segment.stable_end)
+            .fold(self.log_start(), i64::max)
+    }
+
+    /// Another one after each truncation.
+    #[must_use]
+    pub fn timeline(&self) -> Timeline {
+        self.inner.timeline.get()
+    }
+
+    /// Whether what was read in that timeline is still of this log.
+    ///
+    /// # Errors
+    /// [`ReadError::Truncated`].
+    pub fn check_timeline(&self, timeline: Timeline) -> Result<(), ReadError> {
+        match self.timeline() == timeline || planted::is(Planted::ReadCrossesTruncation) {
+            true => Ok(()),
+            false => Err(ReadError::Truncated),
+        }
+    }
+
+    pub(crate) fn is_truncating(&self) -> bool {
+        self.inner.truncating.get()
+    }
+
+    async fn go_back(
+        &self,
+        target: Target,
+        on_cut: Box<dyn FnOnce(i64) + '_>,
+    ) -> Result<i64, StorageError> {
+        assert!(!self.has_unread_producers(), "its owner has opened it");
+        let shared = self.shared()?;
+        self.inner.truncating.set(true);
+        let remains = match self.prepare(&shared, target).await {
+            Ok(remains) => remains,
+            Err(halt) => {
+                self.inner.truncating.set(false);
+                return Err(halt.into_error(self));
+            }
+        };
+        let doomed = self.swap(remains);
+        let offset = self.inner.appended.get();
+        on_cut(offset);
+        if !planted::is(Planted::TruncationNotCheckpointed) {
+            insist_on_checkpoint(&shared).await?;
+        }
+        let (log, mark) = (self.clone(), Mark::Truncated);
+        shared
+            .wal
+            .durable(shared.wal.push(Item::Mark { log, mark, offset }, None))
+            .await?;
+        self.inner.truncating.set(false);
+        let files = doomed
+            .into_iter()
+            .map(|file| (self.clone(), file))
+            .collect();
+        spawn("remove-truncated", async move {
+            compaction::remove_doomed(&shared, files).await
+        })
+        .detach();
+        self.observe();
+        Ok(offset)
+    }
+
+    /// Does all that can fail, and changes nothing that a reader sees.
+    async fn prepare(&self, shared: &Rc<Shared>, target: Target) -> Result<Remains, Halt> {
+        shared.wal.durable(shared.wal.last_ticket()).await?;
+        self.complete_segments(shared).await?;
+        compaction::sweep_once(shared, self).await?;
+        let offset = match target {
+            Target::EmptyAt(at) => return Ok(Remains::Nothing { at }),
+            Target::Below(offset) => offset,
+        };
+        let Some(source) = self.segment_around(offset) else {
+            return Ok(Remains::Prefix {
+                whole_below: offset,
+                cut: None,
+                end: offset,
+            });
+        };
+        let base = source.name.base;
+        let mut aborted = self.aborted(base, offset).await?;
+        aborted.retain(|one| (base..offset).contains(&one.last_offset));
+        aborted.sort_unstable_by_key(|one| one.last_offset);
+        let (segment, end) = compaction::copy_below(shared, self, &source, offset).await?;
+        Ok(match end > self.log_start() {
+            true => Remains::Prefix {
+                whole_below: base,
+                cut: segment.map(|segment| (segment, aborted)),
+                end,
+            },
+            false => Remains::Nothing { at: end },
+        })
+    }
+
+    /// Writes all to segments, so that no writer has anything left to do for this log.
+    async fn complete_segments(&self, shared: &Rc<Shared>) -> Result<(), Halt> {
+        let _alone = shared.no_writers().await;
+        for name in self.trim() {
+            remove_segment(shared, self, name).await?;
+        }
+        self.close_active();
+        if let Err(error) = write_behind(shared, self).await {
+            return Err(Halt::of_write_behind(error));
+        }
+        self.health().map_err(Halt::Damaged)?;
+        if self.is_dropped() || shared.stopping.get() {
+            return Err(Halt::Stopped);
+        }
+        assert!(
+            self.inner
+                .state
+                .borrow()
+                .segments
+                .iter()
+                .all(Segment::is_complete),
+            "all was durable"
+        );
+        Ok(())
+    }
+
+    /// The segment that has offsets on both sides of the cut.
+    fn segment_around(&self, offset: i64) -> Option<CleanSource> {
+        let segments = &self.inner.state.borrow().segments;
+        let after = segments.partition_point(|segment| segment.base < offset);
+        let end = segments
+            .get(after)
+            .map_or(self.inner.appended.get(), |next| next.base);
+        let segment = segments.get(after.checked_sub(1)?)?;
+        (offset < end).then(|| source(segment, end))
+    }
+
+    /// The one moment at which the log changes. Returns the files that it has no more.
+    fn swap(&self, remains: Remains) -> Vec<Doomed> {
+        let inner = &self.inner;
+        let mut state = inner.state.borrow_mut();
+        let (whole_below, cut, end) = match remains {
+            Remains::Prefix {
+                whole_below,
+                cut,
+                end,
+            } => (whole_below, cut, end),
+            Remains::Nothing { at } => {
+                state.epochs = Epochs::default();
+                inner.log_start.set(at);
+                inner.durable_log_start.set(at);
+                inner.cleaned_upto.set(0);
+                (0, None, at)
+            }
+        };
+        let whole = state
+            .segments
+            .partition_point(|segment| segment.base < whole_below);
+        let doomed = state.segments.drain(whole..).map(Doomed::from).collect();
+        let mut aborted = inner.aborted.borrow_mut();
+        aborted.forget(whole_below..);
+        if let Some((segment, own)) = cut {
+            state.segments.push_back(segment);
+            aborted.listed.extend(own);
+        }
+        state.epochs.cut_back(end);
+        state.tail = Tail::default();
+        for cell in [&inner.appended, &inner.written, &inner.durable] {
+            cell.set(end);
+        }
+        for cell in [&inner.cleaned_upto, &inner.gaps_upto] {
+            cell.set(cell.get().min(end));
+        }
+        inner.producers.borrow_mut().recovered = RecoveredProducers::default();
+        inner.timeline.set(self.timeline().next());
+        self.mark_changed();
+        doomed
+    }
+}
+
+/// Takes a checkpoint, waiting for room in the WAL or on the disk until the shard stops.
+async fn insist_on_checkpoint(shared: &Rc<Shared>) -> Result<(), StorageError> {
+    loop {
+        match Box::pin(checkpoint(shared, None, false)).await {
+            Ok(true) => return Ok(()),
+            Ok(false) | Err(StorageError::ShuttingDown) => {}
+            Err(error) if error.is_no_space() => {}
+            Err(error) => fatal(&format!("a truncation cannot take its checkpoint: {error}")),
+        }
+        if !pause(shared, CHECKPOINT_PAUSE).await {
+            return Err(StorageError::ShuttingDown);
+        }
+    }
+}

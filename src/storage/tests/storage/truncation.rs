@@ -1,0 +1,405 @@
+//! A log that copies and goes back: a truncated record never returns, one below the truncation never goes, no
+//! read shows two histories, and a truncation that is repeated or torn ends the same.
+
+use std::cell::RefCell;
+use std::path::Path;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use tailwater_record::{BatchBuilder, BatchHeader, NewRecord, batches};
+use tailwater_shards::sim::{CutKind, CutMoment, Ending, Simulation};
+use tailwater_shards::{random_u64, sleep, spawn};
+use tailwater_storage::{
+    AbortedTransaction, Compaction, Log, LogConfig, ReadError, StorageError, verify,
+};
+
+use crate::harness::{DATA, small};
+use crate::solo::{Started, boot, both, logged, solo, tp};
+
+/// How many logs a history has. The last is compacted, and loses nothing by it: no record has a key.
+const LOGS: i32 = 3;
+
+/// What a log holds.
+#[derive(Clone, Default, PartialEq)]
+struct Content {
+    start: i64,
+    end: i64,
+    batches: Vec<(BatchHeader, Bytes)>,
+}
+
+impl Content {
+    fn empty_at(offset: i64) -> Self {
+        Self {
+            start: offset,
+            end: offset,
+            batches: Vec::new(),
+        }
+    }
+
+    fn below(&self, offset: i64) -> Self {
+        if offset <= self.start {
+            return Self::empty_at(offset);
+        }
+        let mut batches = self.batches.clone();
+        batches.retain(|(header, _)| header.next_offset() <= offset);
+        let end = batches
+            .last()
+            .map_or(self.start, |(header, _)| header.next_offset());
+        Self {
+            start: self.start,
+            end,
+            batches,
+        }
+    }
+}
+
+/// What a start may find of a log.
+#[derive(Default)]
+struct Model {
+    appended: Content,
+    durable: i64,
+    /// What a truncation that has not returned leaves.
+    torn: Option<Content>,
+    epoch: i32,
+}
+
+type Models = Rc<[RefCell<Model>; LOGS as usize]>;
+
+fn below(bound: i64) -> i64 {
+    (random_u64() % bound as u64) as i64
+}
+
+fn batch(offset: i64, epoch: i32, records: i64, bytes: usize) -> (BatchHeader, Bytes) {
+    let value: Vec<u8> = random_u64()
+        .to_le_bytes()
+        .into_iter()
+        .cycle()
+        .take(bytes)
+        .collect();
+    let mut builder = BatchBuilder::new().base_offset(offset).leader_epoch(epoch);
+    for _ in 0..records {
+        builder.push(NewRecord {
+            timestamp: offset,
+            key: None,
+            value: Some(&value),
+            headers: &[],
+        });
+    }
+    let batch = builder.build();
+    (BatchHeader::parse(&batch).unwrap(), batch)
+}
+
+fn open(started: &Started, partition: i32) -> Log {
+    let compact = (partition == LOGS - 1).then(|| Compaction {
+        dirty_ratio_min: 0,
+        ..Compaction::default()
+    });
+    let config = LogConfig {
+        segment_bytes: 40 << 10,
+        retention_ms: -1,
+        compact,
+        ..LogConfig::default()
+    };
+    started.storage.open_log(tp(partition), config, -1).unwrap()
+}
+
+async fn content(log: &Log) -> Result<Content, ReadError> {
+    let (start, end) = (log.log_start(), log.durable_end().0);
+    let bytes = Bytes::from(
+        log.read(start, end, usize::MAX, true)
+            .await?
+            .slices
+            .concat(),
+    );
+    let found = batches(&bytes).map(Result::unwrap);
+    let batches = found
+        .map(|batch| (batch.header, bytes.slice(batch.range)))
+        .collect();
+    Ok(Content {
+        start,
+        end,
+        batches,
+    })
+}
+
+/// Holds what a start has found against the model, which goes on from there.
+async fn check_start(log: &Log, model: &RefCell<Model>) {
+    let found = content(log).await.unwrap();
+    let mut model = model.borrow_mut();
+    let is_old = found.end >= model.durable && found == model.appended.below(found.end);
+    let is_new = model.torn.take().is_some_and(|new| new == found);
+    assert!(
+        is_old || is_new,
+        "{}..{} is neither the old log nor the new one",
+        found.start,
+        found.end
+    );
+    assert_eq!(
+        log.last_epoch(),
+        found
+            .batches
+            .last()
+            .map(|(header, _)| header.partition_leader_epoch)
+    );
+    model.durable = found.end;
+    model.appended = found;
+}
+
+/// Reads beside everything: what it gets is of the history in which it began.
+async fn keep_reading(log: Log, models: Models, index: usize) {
+    loop {
+        sleep(Duration::from_micros(below(8_000) as u64)).await;
+        let (old, new) = {
+            let model = models[index].borrow();
+            (model.appended.clone(), model.torn.clone())
+        };
+        match content(&log).await {
+            Ok(found) => assert!(
+                found == old.below(found.end) || Some(found) == new,
+                "a read shows two histories"
+            ),
+            Err(error) => assert_eq!(error, ReadError::Truncated),
+        }
+    }
+}
+
+async fn go_back(log: &Log, model: &RefCell<Model>) {
+    let old = model.borrow().appended.clone();
+    let restarts = below(8) == 0;
+    let offset = (old.end - below(40) + if restarts { 20 } else { 0 }).max(0);
+    let new = if restarts {
+        Content::empty_at(offset)
+    } else {
+        old.below(offset)
+    };
+    model.borrow_mut().torn = Some(new.clone());
+    let end = match restarts {
+        true => log.restart_at(offset, drop).await,
+        false => log.truncate_to(offset, drop).await,
+    };
+    assert_eq!(end.unwrap(), new.end);
+    let timeline = log.timeline();
+    assert_eq!(log.truncate_to(offset, drop).await.unwrap(), new.end);
+    assert_eq!(log.timeline(), timeline, "repeated, it changes nothing");
+    let mut model = model.borrow_mut();
+    if new != old {
+        model.durable = new.end;
+    }
+    (model.appended, model.torn) = (new, None);
+}
+
+async fn work(started: &Started, models: &Models, partition: i32, steps: u32) {
+    let (log, model) = (open(started, partition), &models[partition as usize]);
+    check_start(&log, model).await;
+    let _reader = spawn(
+        "reader",
+        keep_reading(log.clone(), Rc::clone(models), partition as usize),
+    );
+    for _ in 0..steps {
+        if below(14) == 0 {
+            go_back(&log, model).await;
+            continue;
+        }
+        started.storage.room().await;
+        let ticket = {
+            let mut model = model.borrow_mut();
+            model.epoch += i32::from(below(10) == 0);
+            let gap = if below(6) == 0 { below(5) } else { 0 };
+            // The first log has so little that it is carried.
+            let bytes = 8 + below(if partition == 0 { 50 } else { 2_500 }) as usize;
+            let (header, bytes) = batch(model.appended.end + gap, model.epoch, 1 + below(4), bytes);
+            model.appended.end = header.next_offset();
+            model.appended.batches.push((header, bytes.clone()));
+            log.append_as_is(bytes, &header).unwrap().ticket
+        };
+        if below(3) == 0 {
+            started.storage.durable(ticket).await.unwrap();
+            model.borrow_mut().durable = log.appended_end().0;
+        }
+        started.storage.check_invariants();
+    }
+}
+
+fn run(sim: &mut Simulation, models: &Models, steps: u32) -> Ending {
+    let models = Rc::clone(models);
+    let (process, _) = boot(sim, &small(), both(), move |started| async move {
+        assert_eq!(started.report.damage, []);
+        join_all((0..LOGS).map(|partition| work(&started, &models, partition, steps))).await;
+    });
+    let ending = sim.run_until_ended(process);
+    assert!(
+        matches!(ending, Ending::Returned | Ending::Killed | Ending::PowerCut),
+        "{ending:?}"
+    );
+    sim.cut_no_more();
+    ending
+}
+
+fn check_at_last(sim: &mut Simulation, models: &Models) {
+    run(sim, models, 0);
+    sim.run_for(Duration::from_secs(1));
+    assert_eq!(sim.run(verify(Path::new(DATA), None)).problems, []);
+}
+
+const CUTS: [(CutMoment, CutKind); 4] = [
+    (CutMoment::Submitted, CutKind::Kill),
+    (CutMoment::Completed, CutKind::Kill),
+    (CutMoment::Submitted, CutKind::PowerCut),
+    (CutMoment::Completed, CutKind::PowerCut),
+];
+
+/// Starts again and again, each time cut at another operation.
+pub fn history(seed: u64) {
+    let (mut sim, models) = (Simulation::new(seed), Models::default());
+    for _ in 0..6 {
+        let (nth, cut) = sim.run(async { (1 + below([150, 2_500][below(2) as usize]), below(4)) });
+        let (moment, kind) = CUTS[cut as usize];
+        sim.cut_at_io(nth as u64, moment, kind);
+        run(&mut sim, &models, 400);
+    }
+    check_at_last(&mut sim, &models);
+}
+
+/// More with `TRUNCATION_SEEDS=N`.
+#[test]
+fn after_any_crashes_a_log_is_the_old_one_or_the_new_one() {
+    let seeds = std::env::var("TRUNCATION_SEEDS").map_or(100, |seeds| seeds.parse().unwrap());
+    (0..seeds).for_each(history);
+}
+
+#[test]
+fn truncations_bear_a_kill_and_a_power_cut_at_every_operation() {
+    for (moment, kind) in CUTS {
+        let is_cut = |nth: &u64| {
+            let (mut sim, models) = (Simulation::new(7), Models::default());
+            run(&mut sim, &models, 15);
+            sim.cut_at_io(*nth, moment, kind);
+            let ending = run(&mut sim, &models, 20);
+            check_at_last(&mut sim, &models);
+            !matches!(ending, Ending::Returned)
+        };
+        let operations = (1..).take_while(is_cut).count();
+        assert!(operations > 150, "{operations} are too few for truncations");
+    }
+}
+
+/// Appends a batch of one record at each offset.
+async fn copy(started: &Started, log: &Log, offsets: std::ops::Range<i64>, epoch: i32) {
+    for offset in offsets {
+        let (header, bytes) = batch(offset, epoch, 1, 3_000);
+        let appended = log.append_as_is(bytes, &header).unwrap();
+        started.storage.durable(appended.ticket).await.unwrap();
+    }
+}
+
+#[test]
+fn an_epoch_without_records_outlives_a_power_cut_and_goes_by_a_truncation() {
+    let mut sim = Simulation::new(1);
+    solo(&mut sim, &small(), |started| async move {
+        let log = open(&started, 0);
+        copy(&started, &log, 0..3, 2).await;
+        started
+            .storage
+            .durable(log.begin_epoch(7).unwrap())
+            .await
+            .unwrap();
+    });
+    sim.power_cut();
+    solo(&mut sim, &small(), |started| async move {
+        let log = open(&started, 0);
+        assert_eq!(
+            (log.last_epoch(), log.epoch_end(2, 9)),
+            (Some(7), Some((2, 3)))
+        );
+        for (header, bytes) in [batch(3, 5, 1, 8), batch(2, 7, 1, 8)] {
+            assert!(matches!(
+                log.append_as_is(bytes, &header),
+                Err(StorageError::Misplaced { .. })
+            ));
+        }
+        assert_eq!(log.truncate_to(3, drop).await.unwrap(), 3);
+    });
+    sim.power_cut();
+    solo(&mut sim, &small(), |started| async move {
+        let log = open(&started, 0);
+        assert_eq!(log.last_epoch(), Some(2));
+        copy(&started, &log, 3..4, 5).await;
+    });
+}
+
+#[test]
+fn aborted_transactions_times_and_snapshots_go_back_with_the_log() {
+    let aborted = |last_offset| AbortedTransaction {
+        producer_id: 1,
+        first_offset: last_offset - 1,
+        last_offset,
+    };
+    let mut sim = Simulation::new(2);
+    solo(&mut sim, &small(), move |started| async move {
+        let log = open(&started, 0);
+        for end in (5..=40).step_by(5) {
+            copy(&started, &log, end - 5..end, 1).await;
+            log.note_aborted(aborted(end - 1));
+        }
+        log.begin_snapshot(40)
+            .await
+            .unwrap()
+            .finish()
+            .await
+            .unwrap();
+        assert!(log.open_snapshot().await.is_some());
+        log.truncate_to(22, drop).await.unwrap();
+        assert_eq!(log.max_timestamp(22).await.unwrap().unwrap().offset, 21);
+        copy(&started, &log, 22..45, 2).await;
+    });
+    sim.power_cut();
+    solo(&mut sim, &small(), move |started| async move {
+        let log = open(&started, 0);
+        let mut found = log.aborted(0, 45).await.unwrap();
+        found.sort_by_key(|one| one.last_offset);
+        assert_eq!(found, [4, 9, 14, 19].map(aborted));
+        assert!(log.open_snapshot().await.is_none());
+    });
+}
+
+#[test]
+fn a_truncation_without_room_changes_nothing_and_can_be_tried_again() {
+    let mut sim = Simulation::new(3);
+    let faults = sim.faults();
+    solo(&mut sim, &small(), |started| async move {
+        let log = open(&started, 0);
+        copy(&started, &log, 0..30, 1).await;
+        let before = content(&log).await.unwrap();
+        faults.disk_bytes(1);
+        assert!(matches!(
+            log.truncate_to(20, drop).await,
+            Err(StorageError::DiskFull)
+        ));
+        assert!(content(&log).await.unwrap() == before);
+        faults.disk_bytes(1 << 30);
+        sleep(Duration::from_secs(2)).await;
+        assert_eq!(log.truncate_to(20, drop).await.unwrap(), 20);
+        assert!(content(&log).await.unwrap() == before.below(20));
+    });
+}
+
+#[test]
+fn truncated_records_do_not_return_when_the_checkpoint_rots() {
+    let mut sim = Simulation::new(4);
+    solo(&mut sim, &small(), |started| async move {
+        let log = open(&started, 0);
+        copy(&started, &log, 0..3, 1).await;
+        log.truncate_to(1, drop).await.unwrap();
+    });
+    for (path, _) in logged(&mut sim) {
+        if path.starts_with("/data/checkpoint") {
+            sim.faults().corrupt(&path, 4096 + 60, 0xff).unwrap();
+        }
+    }
+    solo(&mut sim, &small(), |started| async move {
+        let damage = open(&started, 0).health().unwrap_err();
+        assert!(damage.what.contains("truncation"), "{damage}");
+    });
+}
