@@ -199,11 +199,15 @@ pub(super) async fn lock_checkpoints(
     config: &StorageConfig,
     held: &mut Held,
 ) -> Result<(), StorageError> {
-    for path in reader::list(&config.data_dir)
-        .await?
-        .into_values()
-        .flatten()
-    {
+    let all = reader::list(&config.data_dir).await?;
+    if !all.is_empty() {
+        // Their names too: files are removed on the word of the last one.
+        let names = directory(&config.data_dir);
+        dir::sync(&names)
+            .await
+            .map_err(StorageError::io("cannot sync", &names))?;
+    }
+    for path in all.into_values().flatten() {
         let options = OpenOptions {
             create_new: false,
             write: true,

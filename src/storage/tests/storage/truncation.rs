@@ -269,6 +269,12 @@ fn after_any_crashes_a_log_is_the_old_one_or_the_new_one() {
     (0..seeds).for_each(history);
 }
 
+/// A kill before the name of a checkpoint's file is durable, a start that believes the file, a power cut.
+#[test]
+fn a_checkpoint_that_a_start_has_believed_outlives_a_power_cut() {
+    history(405);
+}
+
 #[test]
 fn truncations_bear_a_kill_and_a_power_cut_at_every_operation() {
     for (moment, kind) in CUTS {
