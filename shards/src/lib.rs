@@ -64,7 +64,7 @@ pub use latency::{
     StageTimes, record_latency,
 };
 pub use mesh::*;
-pub use net::{Accepted, Listener, Stream};
+pub use net::{Accepted, Listener, Stream, resolve};
 pub use nice::give_way_to_shards;
 pub use open_files::raise_open_files;
 pub use shutdown::Shutdown;

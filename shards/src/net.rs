@@ -6,7 +6,7 @@
 
 use std::fmt;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
@@ -16,6 +16,18 @@ use crate::engine::EngineHandle;
 use crate::engine::glommio::net as glommio;
 use crate::engine::native::net as native;
 use crate::sim::engine::net as sim;
+
+/// The addresses of a host. A name is looked up on a thread of its own.
+///
+/// # Errors
+/// The name is not found.
+pub async fn resolve(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+    if let Ok(ip) = host.parse() {
+        return Ok(vec![SocketAddr::new(ip, port)]);
+    }
+    let name = (host.to_owned(), port);
+    crate::apart(move || Ok(name.to_socket_addrs()?.collect())).await
+}
 
 /// A listening socket of the current shard.
 pub struct Listener {

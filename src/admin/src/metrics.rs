@@ -1,7 +1,8 @@
 //! `/metrics`: Prometheus text, version 0.0.4.
 //!
 //! Bounded by what there is: a line for each counter and shard, and for each API that was asked for,
-//! stage that it passed and shard the lines of a histogram. No name comes from a client.
+//! stage that it passed and shard the lines of a histogram. Three lines for each topic of a shadow. No name
+//! comes from a client.
 
 use std::fmt::{self, Write};
 
@@ -43,6 +44,7 @@ fn write_all(out: &mut String, watched: &Watched) -> fmt::Result {
     work(out, serving)?;
     acknowledgements(out, serving)?;
     counters(out, serving)?;
+    shadows(out, watched)?;
     requests(out, serving)?;
     stages(out, serving)
 }
@@ -138,6 +140,38 @@ fn counters(out: &mut String, serving: &Serving) -> fmt::Result {
         for shard in serving.shards() {
             let count = serving.figures.counters.of_shard(shard, *counter);
             writeln!(out, "{name}{{shard=\"{}\"}} {count}", shard.0)?;
+        }
+    }
+    Ok(())
+}
+
+/// A figure that is not known has no line.
+fn shadows(out: &mut String, watched: &Watched) -> fmt::Result {
+    let topics = watched
+        .lists()
+        .map(|lists| (lists.shadows)())
+        .unwrap_or_default();
+    if topics.is_empty() {
+        return Ok(());
+    }
+    for (figure, help) in [
+        (
+            "behind_records",
+            "Offsets that the source has and its shadow has not.",
+        ),
+        (
+            "behind_seconds",
+            "The age of the newest record of a shadow that is behind, or how long its source has been silent.",
+        ),
+        (
+            "stalled",
+            "1 while something keeps a topic from being copied: `tailwater shadow status` says what.",
+        ),
+    ] {
+        let name = format!("tailwater_shadow_{figure}");
+        head(out, &name, "gauge", help)?;
+        for of in topics.iter().filter(|of| of[figure].is_number()) {
+            writeln!(out, "{name}{{topic={}}} {}", of["topic"], of[figure])?;
         }
     }
     Ok(())

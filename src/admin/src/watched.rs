@@ -35,6 +35,8 @@ pub struct Lists {
     pub connections: Box<dyn Fn() -> Vec<Value> + Send + Sync>,
     /// `partition`, `records`, `appended`, `read` and what else there is to tell.
     pub partitions: Box<dyn Fn() -> Vec<Value> + Send + Sync>,
+    /// Topics that are to be copied: `topic`, `behind_records`, `behind_seconds`, `stalled`. It does not wait.
+    pub shadows: Box<dyn Fn() -> Vec<Value> + Send + Sync>,
 }
 
 impl std::fmt::Debug for Lists {

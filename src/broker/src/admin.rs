@@ -13,6 +13,7 @@ use crate::metadata::{
     unexpected_broker_id, unknown_resource,
 };
 use crate::reach::Reach;
+use crate::shadow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -201,12 +202,22 @@ pub(crate) async fn incremental_alter_configs(
     changes: Vec<ConfigChange>,
     validate_only: bool,
 ) -> Vec<ConfigOutcome> {
-    let resources = changes.iter().map(|one| one.resource.clone()).collect();
+    let image = broker.image();
+    let (mut outcomes, mut others) = (Vec::new(), Vec::new());
+    for change in changes {
+        match shadow::to_promote(&image, &change) {
+            Some(_) if validate_only => outcomes.push((change.resource, Ok(()))),
+            Some(id) => outcomes.push((change.resource, shadow::promote(broker, id).await)),
+            None => others.push(change),
+        }
+    }
+    let resources = others.iter().map(|one| one.resource.clone()).collect();
     let request = ControllerRequest::IncrementalAlterConfigs {
-        changes,
+        changes: others,
         validate_only,
     };
-    configs_altered(broker.control(request).await, resources)
+    outcomes.extend(configs_altered(broker.control(request).await, resources));
+    outcomes
 }
 
 fn configs_altered(
@@ -258,7 +269,9 @@ fn entries_of(
             let topic = image
                 .topic(&resource.name)
                 .ok_or(BrokerError::UnknownTopicOrPartition)?;
-            Ok(topic_entries(image.settings(), &topic.overrides, listing))
+            let mut entries = topic_entries(image.settings(), &topic.overrides, listing);
+            entries.extend(shadow::source_entry(topic, listing));
+            Ok(entries)
         }
         ResourceKind::Broker => {
             let scope = broker_scope(&resource.name, &broker.nodes)?;

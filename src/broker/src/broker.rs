@@ -9,16 +9,15 @@ use crate::fetch::{FetchOutcome, FetchRequest, HeldReply, ReplyMemory, SessionCa
 use crate::group::{self, GroupAnswer};
 use crate::messages::{ShardReply, ShardRequest};
 use crate::metadata::{
-    Change, Controller, ControllerReply, ControllerRequest, ControllerService, CreatePartitions,
-    CreateTopic, CreateTopicOutcome, DeletedTopic, MetadataImage, MetadataState, Publication,
-    Topic, TopicKey,
+    Controller, ControllerReply, ControllerRequest, ControllerService, CreatePartitions,
+    CreateTopic, CreateTopicOutcome, DeletedTopic, MetadataImage, MetadataState, Topic, TopicKey,
 };
 use crate::nodes::Nodes;
 use crate::offsets::{
     DeleteRecords, EpochEnd, EpochQuery, Isolation, LogDir, LogDirQuery, LowWatermark, OffsetFound,
     OffsetQuery,
 };
-use crate::partition::{Partition, PartitionFigures, log_config};
+use crate::partition::PartitionFigures;
 use crate::partition_table::PartitionTable;
 use crate::produce::{ProduceRequest, Submitted};
 use crate::producer_ids::{ProducerIds, fresh_producer_id};
@@ -32,7 +31,7 @@ use tailwater_group::Coordinator as Groups;
 use tailwater_record::Workspace;
 use tailwater_shards::planted::{self, Planted};
 use tailwater_shards::sync::{Notify, Semaphore};
-use tailwater_shards::{Mesh, MeshEnds, ShardId, wall_clock_ms};
+use tailwater_shards::{Mesh, MeshEnds, ShardId};
 use tailwater_storage::{Generation, Storage, TopicPartition, owner};
 use tailwater_transaction::Transactions;
 use uuid::Uuid;
@@ -227,9 +226,9 @@ impl Broker {
         found.map(|(_, shard)| shard)
     }
 
-    /// The leader epoch of a topic's partitions.
-    pub fn leader_epoch(&self, topic: &Topic) -> i32 {
-        self.inner.leader_epoch(topic)
+    /// The leader epoch of a partition.
+    pub fn leader_epoch(&self, topic: &Topic, partition: i32) -> i32 {
+        self.inner.leader_epoch(topic, partition)
     }
 
     /// The ordered stage of a produce: checks the batches and hands them to every owner. When it
@@ -465,7 +464,10 @@ impl Inner {
         self.is_stopping.get()
     }
 
-    pub(crate) fn leader_epoch(&self, topic: &Topic) -> i32 {
+    pub(crate) fn leader_epoch(&self, topic: &Topic, partition: i32) -> i32 {
+        if let Some(origin) = &topic.origin {
+            return origin.leader_epoch(partition, self.generation.0);
+        }
         if planted::is(Planted::EpochNotRaised) {
             return 0;
         }
@@ -501,91 +503,6 @@ impl Inner {
                 reply => Ok(reply),
             },
             _ => Err(BrokerError::ShuttingDown),
-        }
-    }
-
-    /// Takes over new metadata. Until the first await everything is in place, but for the files of
-    /// deleted topics.
-    pub(crate) async fn take_over(self: &Rc<Self>, publication: Arc<Publication>) {
-        let before = self.image.replace(publication.image.clone());
-        let mut dropped = Vec::new();
-        for change in &publication.changes {
-            match change {
-                Change::CreateTopic { id, .. } | Change::SetPartitions { id, .. } => {
-                    if let Some(topic) = publication.image.topic_by_id(*id)
-                        && let Err(error) = self.open_partitions(topic)
-                    {
-                        tracing::error!(topic = %topic.name, %error, "a partition cannot be opened");
-                    }
-                }
-                Change::DeleteTopic { id } => {
-                    dropped.extend(
-                        before
-                            .topic_by_id(*id)
-                            .map(|topic| self.stop_partitions(topic)),
-                    );
-                }
-                Change::SetTopicOverrides { id, .. } => {
-                    if let Some(topic) = publication.image.topic_by_id(*id) {
-                        self.configure(topic);
-                    }
-                }
-                Change::SetBrokerValues { .. } => publication
-                    .image
-                    .topics()
-                    .for_each(|topic| self.configure(topic)),
-                Change::GrantProducerIds { .. } | Change::Secure(_) => {}
-            }
-        }
-        coordinator::take_over::<Groups>(self, &publication, &before);
-        coordinator::take_over::<Transactions>(self, &publication, &before);
-        for tp in dropped.into_iter().flatten() {
-            self.storage.drop_log(tp).await;
-        }
-    }
-
-    /// The partitions of a topic that this shard owns.
-    pub(crate) fn own_partitions(&self, topic: &Topic) -> impl Iterator<Item = TopicPartition> {
-        let (id, shard, shards) = (topic.id, self.shard, self.shards);
-        let all = (0..topic.partitions).map(move |partition| TopicPartition::new(id, partition));
-        all.filter(move |tp| owner(*tp, shards) == shard)
-    }
-
-    fn open_partitions(&self, topic: &Arc<Topic>) -> Result<(), BrokerError> {
-        for tp in self.own_partitions(topic) {
-            if self.partitions.borrow().contains(tp) {
-                continue;
-            }
-            let opened = self
-                .storage
-                .open_log(tp, log_config(topic), self.leader_epoch(topic));
-            let log = opened.map_err(|error| BrokerError::Storage {
-                detail: error.to_string(),
-            })?;
-            let partition = Partition::open(log, topic.clone(), wall_clock_ms())?;
-            self.partitions.borrow_mut().insert(partition);
-        }
-        Ok(())
-    }
-
-    fn stop_partitions(&self, topic: &Topic) -> Vec<TopicPartition> {
-        let mut stopped = Vec::new();
-        for tp in self.own_partitions(topic) {
-            let partition = self.partitions.borrow_mut().remove(tp);
-            if let Some(partition) = partition {
-                partition.delete();
-                stopped.push(tp);
-            }
-        }
-        stopped
-    }
-
-    fn configure(&self, topic: &Arc<Topic>) {
-        for tp in self.own_partitions(topic) {
-            let partition = self.partitions.borrow().find(tp);
-            if let Ok(partition) = partition {
-                partition.configure(topic.clone());
-            }
         }
     }
 }

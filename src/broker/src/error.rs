@@ -1,6 +1,7 @@
 //! What can go wrong here, with its facts, and what Kafka calls it.
 
 use crate::error_code as code;
+use std::sync::Arc;
 use tailwater_storage::{ReadError, StorageError};
 use tailwater_transaction::TransactionError;
 use uuid::Uuid;
@@ -47,6 +48,16 @@ pub enum BrokerError {
     /// A bound of this broker; the sentence names it.
     #[error("{0}")]
     PolicyViolation(String),
+    /// A change of a topic that copies another.
+    #[error(
+        "Topic {topic} is a shadow of the cluster at {of}: write there, or end the copying with `tailwater shadow promote {topic}`."
+    )]
+    Shadowed {
+        /// Its name.
+        topic: Arc<str>,
+        /// Its source's brokers.
+        of: Arc<str>,
+    },
     /// The API is known, this use of it is not.
     #[error("{0}")]
     UnsupportedVersion(String),
@@ -230,7 +241,7 @@ pub enum BrokerError {
 
 impl BrokerError {
     /// What the log says of it: the sentence for clients names no file.
-    pub(crate) fn in_full(&self) -> String {
+    pub fn in_full(&self) -> String {
         match self {
             Self::Storage { detail } => detail.clone(),
             other => other.to_string(),
@@ -254,7 +265,7 @@ impl BrokerError {
             Self::InvalidReplicaAssignment(_) => code::INVALID_REPLICA_ASSIGNMENT,
             Self::InvalidConfig(_) => code::INVALID_CONFIG,
             Self::InvalidRequest(_) => code::INVALID_REQUEST,
-            Self::PolicyViolation(_) => code::POLICY_VIOLATION,
+            Self::PolicyViolation(_) | Self::Shadowed { .. } => code::POLICY_VIOLATION,
             Self::UnsupportedVersion(_) => code::UNSUPPORTED_VERSION,
             Self::TopicDeletionDisabled => code::TOPIC_DELETION_DISABLED,
             Self::NotLeaderOrFollower | Self::ShuttingDown => code::NOT_LEADER_OR_FOLLOWER,

@@ -29,6 +29,8 @@ mod producer_ids;
 mod producer_state;
 mod reach;
 mod serve;
+mod shadow;
+mod take_over;
 #[cfg(test)]
 mod tests;
 pub mod transaction;
@@ -39,8 +41,9 @@ pub use config::BrokerSettings;
 pub use error::{BrokerError, code_of};
 pub use messages::{ShardReply, ShardRequest};
 pub use nodes::{Nodes, SHARD_IDS, ShardConfigs};
-pub use partition::{HighWatermark, LastStableOffset, PartitionFigures};
+pub use partition::{Back, HighWatermark, LastStableOffset, PartitionFigures};
 pub use produce::ProduceReply;
+pub use shadow::Replica;
 
 /// What there is one of for each partition of a request, or for each shard: nearly always one, which then
 /// takes no memory of its own.

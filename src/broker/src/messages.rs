@@ -3,7 +3,7 @@
 use crate::BrokerError;
 use crate::coordinator::{Answered, Ask};
 use crate::fetch::{FetchOutcome, FetchRequest, ReadOutcome, ReadRequest};
-use crate::metadata::{ControllerReply, ControllerRequest, Publication};
+use crate::metadata::{ControllerReply, ControllerRequest, Handover, Publication};
 use crate::offsets::{EpochEnd, EpochQuery, Isolation, OffsetFound, OffsetQuery};
 use crate::produce::{AppendReply, AppendRequest};
 use crate::producer_state::ActiveProducer;
@@ -13,6 +13,7 @@ use std::time::Duration;
 use tailwater_group::Coordinator as Groups;
 use tailwater_storage::TopicPartition;
 use tailwater_transaction::Transactions;
+use uuid::Uuid;
 
 /// A request of one shard's broker to another's. The server only makes the mesh that carries it.
 #[derive(Debug)]
@@ -44,6 +45,8 @@ pub enum ShardRequest {
     Sync(Vec<TopicPartition>),
     /// The producers of partitions.
     Producers(Vec<TopicPartition>),
+    /// Make the partitions of a shadow that is being promoted ready for producers.
+    HandOver(Uuid),
     /// Of shard 0 only: decide over metadata.
     Control(Box<ControllerRequest>),
     /// Of shard 0 only, by it: here is the metadata of now.
@@ -67,6 +70,7 @@ impl ShardRequest {
             Self::Transactions(ask) => ask.is_of_client(),
             Self::EndTransaction(_)
             | Self::Sync(_)
+            | Self::HandOver(_)
             | Self::Unwatch(..)
             | Self::Control(_)
             | Self::Publish(_) => false,
@@ -103,6 +107,8 @@ pub enum ShardReply {
     Synced(Result<(), BrokerError>),
     /// To `Producers`: those of each partition.
     Producers(Vec<Result<Vec<ActiveProducer>, BrokerError>>),
+    /// To `HandOver`: of each partition of the shard, with its index.
+    HandedOver(Result<Vec<(i32, Handover)>, BrokerError>),
     /// To `Control`.
     Controlled(Box<ControllerReply>),
     /// To `Publish` and `Unwatch`.

@@ -7,14 +7,18 @@
 //! the only places that replication will have to change.
 //!
 //! Invariants: log start <= last stable offset <= high watermark <= appended end; the high
-//! watermark never falls.
+//! watermark falls only by a truncation.
+
+mod follower;
+
+pub use follower::Back;
 
 use crate::BrokerError;
 use crate::config::TopicConfig;
 use crate::metadata::Topic;
 use crate::producer_state::{ProducerStates, TransactionEnd};
 use bytes::Bytes;
-use std::cell::{Cell, RefCell, RefMut};
+use std::cell::{Cell, Ref, RefCell, RefMut};
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
@@ -26,7 +30,7 @@ use tailwater_storage::{
     TopicPartition, WrittenEnd,
 };
 
-/// Below this offset records are visible to consumers. It never falls, and without `write.caching`
+/// Below this offset records are visible to consumers. Only a truncation lowers it, and without `write.caching`
 /// nothing below it can be taken back by a power cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HighWatermark(pub i64);
@@ -124,6 +128,8 @@ pub struct PartitionFigures {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Service {
     Open,
+    /// Its log goes back: readers ask again.
+    Truncating,
     /// Its topic was deleted.
     Deleted,
     /// The broker stops.
@@ -185,6 +191,7 @@ impl Partition {
             sweep_at: Cell::new(WATCHERS_SWEEP_MIN),
             service: Cell::new(Service::Open),
         });
+        partition.learn_epoch();
         partition.advance();
         let weak = Rc::downgrade(&partition);
         partition.log.set_observer(Rc::new(move || observe(&weak)));
@@ -205,6 +212,10 @@ impl Partition {
 
     pub(crate) fn tp(&self) -> TopicPartition {
         self.tp
+    }
+
+    pub(crate) fn topic(&self) -> Ref<'_, Arc<Topic>> {
+        self.topic.borrow()
     }
 
     pub(crate) fn log(&self) -> &Log {
@@ -304,6 +315,7 @@ impl Partition {
     pub(crate) fn check_in_service(&self) -> Result<(), BrokerError> {
         match self.service.get() {
             Service::Open => {}
+            Service::Truncating => return Err(BrokerError::NotLeaderOrFollower),
             Service::Deleted => return Err(BrokerError::UnknownTopicOrPartition),
             Service::Stopping => return Err(BrokerError::ShuttingDown),
         }
@@ -353,6 +365,7 @@ impl Partition {
         self.log.configure(log_config(&topic));
         self.write_caching.set(is_write_cached(&topic));
         self.topic.replace(topic);
+        self.learn_epoch();
         self.advance();
     }
 
@@ -482,7 +495,7 @@ impl Partition {
 }
 
 fn is_write_cached(topic: &Topic) -> bool {
-    topic.config.write_caching && !topic.is_internal()
+    topic.config.write_caching && !topic.is_internal() && topic.shadow().is_none()
 }
 
 fn observe(partition: &Weak<Partition>) {
@@ -516,7 +529,8 @@ pub(crate) fn log_config(topic: &Topic) -> LogConfig {
     LogConfig {
         segment_bytes: u64::try_from(config.segment_bytes).expect("its least value is positive"),
         segment_ms: config.segment_ms,
-        delete: config.delete,
+        // A shadow's log start is its source's.
+        delete: config.delete && topic.shadow().is_none(),
         compact: config.compact.then(|| compaction(config)),
         retention_ms: config.retention_ms,
         retention_bytes: config.retention_bytes,

@@ -17,6 +17,7 @@
 //! producer is then one that is not known: its next batch is accepted, but a repeat of an old one is not noticed.
 //! Of refused beginnings the last [`REFUSED_MAX`] are remembered, in memory only: a start ends the connections.
 
+mod replay;
 mod transactions;
 
 use crate::BrokerError;
@@ -27,7 +28,7 @@ use rustc_hash::FxBuildHasher;
 use std::collections::{BTreeMap, VecDeque};
 use tailwater_record::BatchHeader;
 use tailwater_shards::planted::{self, Planted};
-use tailwater_storage::{AbortedTransaction, BatchSummary};
+
 use transactions::{LastEnd, Transactions};
 
 pub use transactions::ActiveProducer;
@@ -106,60 +107,6 @@ pub(crate) struct ProducerStates {
 }
 
 impl ProducerStates {
-    /// The state that a snapshot and the batches after it give, and the transactions that were aborted in
-    /// these. What the log, which ends at `end`, has lost to damage counts no more: sent again, it is no
-    /// duplicate.
-    pub(crate) fn recover(
-        snapshot: Option<&[u8]>,
-        batches: &[BatchSummary],
-        end: i64,
-        now_ms: i64,
-    ) -> Result<(Self, Vec<AbortedTransaction>), BrokerError> {
-        let mut aborted = Vec::new();
-        let mut states = match snapshot {
-            // A partition that never had a producer may have an empty one.
-            Some(bytes) if !bytes.is_empty() => Self::decode(bytes)?,
-            _ => Self::default(),
-        };
-        for batch in batches {
-            if let Some(marker) = batch.marker {
-                let end = TransactionEnd {
-                    producer_id: batch.producer_id,
-                    epoch: batch.producer_epoch,
-                    marker,
-                    token: 0,
-                };
-                aborted.extend(states.end(end, batch.base_offset, now_ms));
-                continue;
-            }
-            let appended = Appended {
-                base_sequence: batch.base_sequence,
-                last_sequence: batch.last_sequence,
-                base_offset: batch.base_offset,
-                last_offset: batch.last_offset,
-            };
-            // When it was appended is not known any more; now keeps it long enough.
-            states.remember(batch.producer_id, batch.producer_epoch, appended, now_ms);
-            if batch.is_transactional {
-                states.open(batch.producer_id, batch.base_offset);
-            }
-        }
-        states.cut_back(end);
-        Ok((states, aborted))
-    }
-
-    /// Forgets what lies at `end` or above. Where a transaction ended there, only who replays the log from an
-    /// earlier snapshot knows that it is open again.
-    pub(crate) fn cut_back(&mut self, end: i64) {
-        self.producers.retain(|_, producer| {
-            let had_batches = !producer.batches.is_empty();
-            producer.batches.retain(|batch| batch.last_offset < end);
-            producer.open_from = producer.open_from.filter(|first| *first < end);
-            !had_batches || !producer.batches.is_empty() || producer.open_from.is_some()
-        });
-        self.transactions.cut_back(end);
-    }
-
     /// Judges a batch of an idempotent producer. `partition` and `offset`, where it would go, are
     /// for the sentence.
     pub(crate) fn check(

@@ -12,6 +12,7 @@ use crate::offsets::{
 };
 use crate::produce::append;
 use crate::reach::Reach;
+use crate::shadow::hand_over;
 use crate::transaction::{end_here, sync_here};
 use futures_util::future::{Either, FutureExt, LocalBoxFuture};
 use std::rc::Rc;
@@ -106,6 +107,9 @@ fn answer_later(broker: Rc<Inner>, request: ShardRequest) -> Answer<ShardReply> 
                 ShardReply::LowWatermarks(answer_delete_records(broker, parts).await)
             }
             ShardRequest::Sync(tps) => ShardReply::Synced(sync_here(broker, tps).await),
+            ShardRequest::HandOver(id) => {
+                ShardReply::HandedOver(Box::pin(hand_over(&broker, id)).await)
+            }
             ShardRequest::Control(request) => {
                 ShardReply::Controlled(Box::new(control(broker, *request).await))
             }

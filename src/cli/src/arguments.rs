@@ -1,4 +1,4 @@
-//! The command line: `serve`, `config --example`, `verify DIR`, `doctor`. The flags of `serve`, which
+//! The command line: `serve`, `shadow`, `config --example`, `verify DIR`, `doctor`. The flags of `serve`, which
 //! `doctor` takes too, are made from the table in `settings`.
 
 use std::ffi::OsString;
@@ -20,6 +20,16 @@ pub(crate) enum Action {
         playground: bool,
         /// With an authority and an administrator of its own.
         secure: bool,
+    },
+    /// Run the broker, and have it copy topics of another cluster.
+    #[cfg(feature = "tools")]
+    Shadow {
+        /// As of `serve`.
+        line: CommandLine,
+        /// As of `serve`.
+        secure: bool,
+        /// What is copied.
+        source: Box<crate::commands::Source>,
     },
     /// Print the commented configuration file.
     ConfigExample,
@@ -65,6 +75,12 @@ pub(crate) fn parse(arguments: impl Iterator<Item = OsString>) -> Result<Action,
             line: command_line(of),
             playground: cfg!(feature = "tools") && of.get_flag("playground"),
             secure: of.get_flag("secure"),
+        },
+        #[cfg(feature = "tools")]
+        Some(("shadow", of)) if of.subcommand().is_none() => Action::Shadow {
+            line: command_line(of),
+            secure: of.get_flag("secure"),
+            source: clap::FromArgMatches::from_arg_matches(of)?,
         },
         #[cfg(feature = "tools")]
         Some(_) => {
@@ -114,16 +130,31 @@ pub(crate) fn command() -> Command {
                 ),
         );
     #[cfg(feature = "tools")]
-    let command = <crate::commands::Command as clap::Subcommand>::augment_subcommands(command);
+    let command = <crate::commands::Command as clap::Subcommand>::augment_subcommands(command)
+        .mut_subcommand("shadow", shadow);
     command
 }
 
-fn serve() -> Command {
-    let secure = Arg::new("secure")
+/// Without a subcommand it is `serve` with a source.
+#[cfg(feature = "tools")]
+fn shadow(command: Command) -> Command {
+    let command = <crate::commands::Source as clap::Args>::augment_args(command);
+    with_settings(command.next_help_heading("As of serve"))
+        .arg(secure())
+        .subcommand_required(false)
+        .subcommand_negates_reqs(true)
+        .args_conflicts_with_subcommands(true)
+}
+
+fn secure() -> Arg {
+    Arg::new("secure")
         .long("secure")
         .action(ArgAction::SetTrue)
-        .help("Let only users with a password in, over TLS: the first start makes a certificate, an administrator and files for their clients in the data directory");
-    let command = with_settings(Command::new("serve").about("Run the broker")).arg(secure);
+        .help("Let only users with a password in, over TLS: the first start makes a certificate, an administrator and files for their clients in the data directory")
+}
+
+fn serve() -> Command {
+    let command = with_settings(Command::new("serve").about("Run the broker")).arg(secure());
     #[cfg(feature = "tools")]
     let command = command.arg(
         Arg::new("playground")

@@ -31,6 +31,7 @@ use signal_hook::flag::register_conditional_shutdown;
 use signal_hook::iterator::Signals;
 use tailwater_admin::{Admin, Guard, Status};
 use tailwater_server::{Counters, Server, Shutdown};
+use tailwater_shadow::ShadowConfig;
 use tracing_subscriber::Layer as _;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
@@ -67,7 +68,15 @@ pub fn run() -> ExitCode {
             line,
             playground,
             secure,
-        } => serve(line, playground, secure),
+        } => serve(line, playground, secure, None),
+        #[cfg(feature = "tools")]
+        Action::Shadow {
+            line,
+            secure,
+            source,
+        } => source
+            .config()
+            .and_then(|shadow| serve(line, false, secure, Some(shadow))),
         Action::ConfigExample => {
             print!("{}", settings::example(boot::kafka_keys()));
             Ok(())
@@ -91,7 +100,12 @@ pub fn run() -> ExitCode {
     not(feature = "tools"),
     expect(unused, reason = "a playground needs them")
 )]
-fn serve(mut line: CommandLine, playground: bool, secure: bool) -> Result<(), String> {
+fn serve(
+    mut line: CommandLine,
+    playground: bool,
+    secure: bool,
+    shadow: Option<ShadowConfig>,
+) -> Result<(), String> {
     #[cfg(feature = "tools")]
     let playground = playground.then(playground::Playground::new);
     #[cfg(not(feature = "tools"))]
@@ -107,6 +121,7 @@ fn serve(mut line: CommandLine, playground: bool, secure: bool) -> Result<(), St
     let mut settings = boot::settings(&line).map_err(sentence)?;
     let secure = secure.then(|| secure::prepare(&mut settings)).transpose()?;
     let mut config = boot::server_config(&settings).map_err(sentence)?;
+    boot::follow(&mut config, shadow);
     let admin_address = boot::admin_address(&settings).map_err(sentence)?;
     let guard = boot::admin_guard(&settings, &config)?;
     let is_encrypted = guard.tls.is_some();
@@ -133,7 +148,7 @@ fn serve(mut line: CommandLine, playground: bool, secure: bool) -> Result<(), St
     starts.store(false, Ordering::SeqCst);
     if let Some(admin) = &admin {
         admin.status().serves(running.figures());
-        admin.status().lists(told::lists(running.censuses()));
+        admin.status().lists(told::lists(&running));
         #[cfg(feature = "tools")]
         admin
             .status()

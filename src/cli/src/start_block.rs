@@ -1,11 +1,16 @@
 //! The one short block that a start prints.
 
 use std::net::IpAddr;
+use std::time::{Duration, Instant};
 
 use tailwater_server::{Engine, ListenerInfo, Poll, RunningServer, ShardInfo};
+use tailwater_shadow::{Shadow, TopicStatus};
 use tailwater_shards::BootError;
 
 use crate::version::version;
+
+/// How long the block waits for a shadow's source; clients are served meanwhile.
+const SOURCE_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// Address, shards and their cores, engine, poll mode, data directory, where operators are answered
 /// if anywhere, which keys were set that have no effect here, what was recovered.
@@ -31,6 +36,7 @@ pub(crate) fn start_block(
         [] => String::new(),
         names => format!("  no effect {}\n", names.join(", ")),
     };
+    let shadow = running.shadow().map(|own| shadow(&own)).unwrap_or_default();
     let mut listeners = info.listeners.iter();
     let first = listeners.next().map(listener).unwrap_or_default();
     let others = listeners.map(|own| format!("  and       on {}", listener(own)));
@@ -43,7 +49,7 @@ pub(crate) fn start_block(
          {passed_over}\
          data      {} (cluster {})\n  \
          staging   {}\n\
-         {admin}{without_effect}  recovered {}\n",
+         {admin}{without_effect}  recovered {}\n{shadow}",
         version(),
         info.cpus.len(),
         cpus.join(","),
@@ -51,6 +57,42 @@ pub(crate) fn start_block(
         info.cluster_id,
         info.staging,
         info.recovery,
+    )
+}
+
+/// The source, and a line for each topic with how far it is behind.
+fn shadow(shadow: &Shadow) -> String {
+    let due = Instant::now() + SOURCE_WAIT_MAX;
+    while !shadow.status().is_complete() && Instant::now() < due {
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    let status = shadow.status();
+    let first = match (&status.source, &status.problem) {
+        (None, _) => {
+            "its source has not answered yet: `tailwater shadow status` tells more".to_owned()
+        }
+        (Some(source), Some(problem)) => format!("of {source}, which is asked again: {problem}"),
+        (Some(source), None) => format!("of {source}"),
+    };
+    let line = |of: &TopicStatus| {
+        let how = match (&of.problem, of.behind_records.zip(of.behind_ms)) {
+            (Some(problem), _) => format!("not copied: {problem}"),
+            (None, Some((records, ms))) => {
+                format!("{records} records and {:.1} s behind", ms as f64 / 1e3)
+            }
+            (None, None) if of.promoted_at.is_empty() => "no answer yet".to_owned(),
+            (None, None) => "promoted".to_owned(),
+        };
+        let note = of
+            .note
+            .as_ref()
+            .map(|note| format!("; {note}"))
+            .unwrap_or_default();
+        format!("            {}: {how}{note}\n", of.topic)
+    };
+    format!(
+        "  shadow    {first}\n{}",
+        status.topics.iter().map(line).collect::<String>()
     )
 }
 

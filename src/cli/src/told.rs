@@ -1,22 +1,40 @@
-//! Connections and partitions as operators are told of them.
+//! Connections, partitions and shadows as operators are told of them.
 
 use serde_json::{Value, json};
 use tailwater_admin::Lists;
-use tailwater_server::{Censuses, ConnectionInfo, PartitionFigures};
+use tailwater_server::{Censuses, ConnectionInfo, PartitionFigures, RunningServer};
+use tailwater_shadow::{TopicState, TopicStatus};
 
 /// Asks the shards.
-pub(crate) fn lists(censuses: Censuses) -> Lists {
+pub(crate) fn lists(running: &RunningServer) -> Lists {
     let Censuses {
         connections,
         partitions,
-    } = censuses;
+    } = running.censuses();
+    let shadow = running.shadow();
     Lists {
+        shadows: Box::new(move || {
+            let topics = shadow.iter().flat_map(|shadow| shadow.status().topics);
+            topics
+                .filter(|of| of.state != TopicState::Promoted)
+                .map(|of| shadowed(&of))
+                .collect()
+        }),
         connections: Box::new(move || connections.take().iter().map(connection).collect()),
         partitions: Box::new(move || {
             let told = |(shard, of): &(u16, _)| partition(*shard, of);
             partitions.take().iter().map(told).collect()
         }),
     }
+}
+
+fn shadowed(of: &TopicStatus) -> Value {
+    json!({
+        "topic": of.topic,
+        "behind_records": of.behind_records,
+        "behind_seconds": of.behind_ms.map(|ms| ms as f64 / 1e3),
+        "stalled": u8::from(of.problem.is_some()),
+    })
 }
 
 fn partition(shard: u16, of: &PartitionFigures) -> Value {

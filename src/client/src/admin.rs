@@ -22,9 +22,12 @@ use crate::client::{text, topic_name};
 use crate::{Client, Error, Runtime};
 
 const TOPIC: i8 = 2;
+const BROKER: i8 = 4;
 
 /// A configuration's value is the topic's own.
 const OF_TOPIC: i8 = 1;
+/// Nobody has set it, for the topic or for its brokers.
+const BUILT_IN: i8 = 5;
 
 /// A topic to be made.
 #[derive(Debug, Clone, Default)]
@@ -48,7 +51,12 @@ pub struct ConfigEntry {
     pub value: Option<String>,
     /// Whether the topic has it of its own, and not by default.
     pub is_own: bool,
+    /// Whether anybody has set it, for the topic or for its brokers.
+    pub is_set: bool,
 }
+
+/// By the names of topics their configurations, or why they are not told.
+pub type Configs = BTreeMap<String, Result<Vec<ConfigEntry>, Error>>;
 
 /// What becomes of a configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -169,25 +177,63 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// It is not there, or may not be seen.
     pub async fn configs(&mut self, topic: &str) -> Result<Vec<ConfigEntry>, Error> {
-        let resource = DescribeConfigsResource::default()
-            .with_resource_type(TOPIC)
-            .with_resource_name(text(topic))
-            .with_configuration_keys(None);
-        let request = |_| DescribeConfigsRequest::default().with_resources(vec![resource.clone()]);
-        let mut entries = Vec::new();
+        let found = self.configs_of(&[topic]).await?.remove(topic);
+        found.ok_or_else(|| self.left_out(topic))?
+    }
+
+    /// As [`Client::configs`], of many topics in one request; each has an outcome of its own.
+    ///
+    /// # Errors
+    /// Nobody answers.
+    pub async fn configs_of(&mut self, topics: &[&str]) -> Result<Configs, Error> {
+        self.describe_configs(TOPIC, topics, None).await
+    }
+
+    /// What a broker answers when it is asked for this one configuration of all brokers.
+    ///
+    /// # Errors
+    /// It may not be seen.
+    pub async fn cluster_configs(&mut self, name: &str) -> Result<Vec<ConfigEntry>, Error> {
+        let found = self
+            .describe_configs(BROKER, &[""], Some(name))
+            .await?
+            .remove("");
+        found.ok_or_else(|| self.left_out(name))?
+    }
+
+    async fn describe_configs(
+        &mut self,
+        kind: i8,
+        names: &[&str],
+        key: Option<&str>,
+    ) -> Result<Configs, Error> {
+        let resource = |name: &&str| {
+            DescribeConfigsResource::default()
+                .with_resource_type(kind)
+                .with_resource_name(text(name))
+                .with_configuration_keys(key.map(|key| vec![text(key)]))
+        };
+        let request = |_| {
+            DescribeConfigsRequest::default().with_resources(names.iter().map(resource).collect())
+        };
         let answer = self.retry(async |client| client.ask(4, request).await);
+        let mut all = Configs::new();
         for found in answer.await?.results {
-            Error::check(found.error_code, found.error_message.as_deref(), || {
-                format!("configurations of {topic}")
-            })?;
-            entries.extend(found.configs.into_iter().map(|config| ConfigEntry {
+            let name = found.resource_name.to_string();
+            let told = Error::check(found.error_code, found.error_message.as_deref(), || {
+                format!("configurations of {}", key.unwrap_or(&name))
+            });
+            let entries = found.configs.into_iter().map(|config| ConfigEntry {
                 name: config.name.to_string(),
                 value: config.value.map(|value| value.to_string()),
                 is_own: config.config_source == OF_TOPIC,
-            }));
+                is_set: config.config_source != BUILT_IN,
+            });
+            let mut entries: Vec<_> = entries.collect();
+            entries.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+            all.insert(name, told.map(|()| entries));
         }
-        entries.sort_unstable_by(|a, b| a.name.cmp(&b.name));
-        Ok(entries)
+        Ok(all)
     }
 
     /// Changes a topic's configurations, all or none.

@@ -66,6 +66,14 @@ pub(crate) fn topic_name(name: &str) -> TopicName {
     TopicName(text(name))
 }
 
+fn metadata_request(topics: Option<&[&str]>, may_create: bool, version: i16) -> MetadataRequest {
+    let wanted = |name: &&str| MetadataRequestTopic::default().with_name(Some(topic_name(name)));
+    MetadataRequest::default()
+        .with_topics(topics.map(|topics| topics.iter().map(wanted).collect()))
+        // Older ones have no say in it.
+        .with_allow_auto_topic_creation(may_create || version < 4)
+}
+
 impl<R: Runtime> Client<R> {
     /// Connects to the first bootstrap broker that answers.
     ///
@@ -282,19 +290,21 @@ impl<R: Runtime> Client<R> {
             .await
     }
 
+    /// These topics as one broker knows them, which may be behind the others. Asked once.
+    ///
+    /// # Errors
+    /// It does not answer.
+    pub async fn describe_at(&mut self, node: i32, topics: &[&str]) -> Result<Cluster, Error> {
+        let request = |version| metadata_request(Some(topics), false, version);
+        Ok(Cluster::of(self.ask_node(node, 12, request).await?))
+    }
+
     async fn metadata(
         &mut self,
         topics: Option<&[&str]>,
         may_create: bool,
     ) -> Result<Cluster, Error> {
-        let wanted =
-            |name: &&str| MetadataRequestTopic::default().with_name(Some(topic_name(name)));
-        let wanted = topics.map(|topics| topics.iter().map(wanted).collect::<Vec<_>>());
-        let request = |version| {
-            let request = MetadataRequest::default().with_topics(wanted.clone());
-            // Older ones have no say in it.
-            request.with_allow_auto_topic_creation(may_create || version < 4)
-        };
+        let request = |version| metadata_request(topics, may_create, version);
         let cluster = Cluster::of(self.ask(12, request).await?);
         self.cluster.brokers.clone_from(&cluster.brokers);
         let known = cluster.topics.iter().filter(|(_, topic)| topic.error == 0);

@@ -12,8 +12,8 @@ use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Request, Str
 use crate::tls::{Tls, Transport};
 use crate::{Address, Config, Error, Login, Runtime, Stream};
 
-/// A frame's buffer grows by what has come, not by what is announced.
-const STEP_BYTES: usize = 64 << 10;
+/// Beyond this a frame's buffer grows by what has come, not by what is announced.
+const STEP_BYTES: usize = 16 << 20;
 
 /// A connection to a broker whose versions are known.
 #[derive(Debug)]

@@ -144,7 +144,10 @@ pub fn code_name(code: i16) -> String {
 
 impl Error {
     /// Nothing if the code says that all is well.
-    pub(crate) fn check(
+    ///
+    /// # Errors
+    /// The refusal of `what`, with the broker's `message`.
+    pub fn check(
         code: i16,
         message: Option<&str>,
         what: impl FnOnce() -> String,

@@ -60,6 +60,17 @@ pub struct GroupMember {
 /// Committed offsets by their partitions.
 pub type Committed = BTreeMap<(Arc<str>, i32), i64>;
 
+/// A committed offset, with what was committed beside it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Commit {
+    /// The offset that the group goes on from.
+    pub offset: i64,
+    /// The leader epoch of the record before; -1 if it is not known.
+    pub leader_epoch: i32,
+    /// The group's own note.
+    pub metadata: Option<Arc<str>>,
+}
+
 /// How far a group is in a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lag {
@@ -208,6 +219,20 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Its coordinator does not tell.
     pub async fn committed(&mut self, group: &str) -> Result<Committed, Error> {
+        let commits = self.commits(group).await?.into_iter();
+        Ok(commits
+            .map(|(place, commit)| (place, commit.offset))
+            .collect())
+    }
+
+    /// As [`Client::committed`], in full.
+    ///
+    /// # Errors
+    /// As there.
+    pub async fn commits(
+        &mut self,
+        group: &str,
+    ) -> Result<BTreeMap<(Arc<str>, i32), Commit>, Error> {
         self.retry(async |client| {
             let request = |_| {
                 OffsetFetchRequest::default()
@@ -217,14 +242,19 @@ impl<R: Runtime> Client<R> {
             let answer = client.ask_coordinator(group, 7, request).await?;
             let what = || format!("committed offsets of group {group}");
             Error::check(answer.error_code, None, what)?;
-            let mut committed = Committed::new();
+            let mut committed = BTreeMap::new();
             for topic in answer.topics {
                 let name: Arc<str> = Arc::from(&*topic.name.0);
                 for partition in topic.partitions {
                     Error::check(partition.error_code, None, what)?;
                     if partition.committed_offset >= 0 {
                         let place = (Arc::clone(&name), partition.partition_index);
-                        committed.insert(place, partition.committed_offset);
+                        let commit = Commit {
+                            offset: partition.committed_offset,
+                            leader_epoch: partition.committed_leader_epoch,
+                            metadata: partition.metadata.as_deref().map(Arc::from),
+                        };
+                        committed.insert(place, commit);
                     }
                 }
             }

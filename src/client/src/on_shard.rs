@@ -1,15 +1,15 @@
 //! A shard as a runtime, real or simulated.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+
 use std::time::Duration;
 
 use bytes::Bytes;
-use tailwater_shards::{Instant, now, sleep, timeout};
+use tailwater_shards::{Instant, now, resolve, sleep, timeout};
 
 use crate::{Address, Runtime, Stream};
 
-/// The current shard. Addresses are numbers: it looks up no names.
+/// The current shard.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct OnShard;
 
@@ -24,12 +24,14 @@ impl Runtime for OnShard {
     type Stream = tailwater_shards::Stream;
 
     async fn connect(&self, to: &Address, at_most: Duration) -> io::Result<Self::Stream> {
-        let ip: IpAddr = to
-            .host
-            .parse()
-            .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "a shard takes no names"))?;
-        let connecting = tailwater_shards::Stream::connect(SocketAddr::new(ip, to.port));
-        within(at_most, connecting).await
+        let mut connected = Err(io::ErrorKind::NotFound.into());
+        for addr in within(at_most, resolve(&to.host, to.port)).await? {
+            connected = within(at_most, tailwater_shards::Stream::connect(addr)).await;
+            if connected.is_ok() {
+                break;
+            }
+        }
+        connected
     }
 
     async fn sleep(&self, pause: Duration) {

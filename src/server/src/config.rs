@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use tailwater_security::tls::{Secret, ServerTls};
+use tailwater_shadow::ShadowConfig;
 use tailwater_shards::{Engine, Poll};
 
 use crate::error::StartError;
@@ -130,7 +131,7 @@ impl Default for ConnectionLimits {
 }
 
 /// Everything a server needs to know.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone)]
 pub struct ServerConfig {
     /// Where clients are accepted: one at least.
     pub listeners: Vec<ListenerConfig>,
@@ -168,6 +169,8 @@ pub struct ServerConfig {
     /// Kafka's broker keys that the broker knows (`num.partitions`, `log.retention.ms`, ...),
     /// as text: the `broker` crate parses and refuses them by name.
     pub broker: BTreeMap<String, String>,
+    /// Which topics of another cluster it copies, if any.
+    pub shadow: Option<ShadowConfig>,
 }
 
 impl ServerConfig {
@@ -250,6 +253,7 @@ pub(crate) mod tests {
 
     pub(crate) fn config(memory_bytes: u64, asked: Option<usize>) -> ServerConfig {
         let mut config = ServerConfig {
+            shadow: None,
             listeners: vec![ListenerConfig::plaintext(([127, 0, 0, 1], 0).into())],
             security: SecurityConfig::default(),
             data_dir: PathBuf::new(),

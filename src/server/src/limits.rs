@@ -85,6 +85,9 @@ pub(crate) const REQUEST_MEMORY_BYTES_MIN: u64 = 4 * 1024 * 1024;
 /// hold until they have left, half of it for readers that lag. At the bound a fetch waits before it reads.
 pub(crate) const REPLY_MEMORY_DIVISOR: u64 = 4;
 
+/// The share of a shard's memory, as a divisor, that a shadow asks its source for at a time.
+pub(crate) const SHADOW_MEMORY_DIVISOR: u64 = 16;
+
 /// The share of a shard's memory, as a divisor, that groups and their offsets may hold, lent by the
 /// tail cache as they grow. At the bound new groups, members and offsets are refused.
 pub(crate) const GROUP_MEMORY_DIVISOR: u64 = 8;

@@ -15,6 +15,7 @@ use futures_util::future::{FutureExt, LocalBoxFuture, join_all, select};
 use tailwater_broker::metadata::MetadataImage;
 use tailwater_broker::{Broker, BrokerMesh, BrokerMeshEnds, BrokerSettings};
 use tailwater_security::Buckets;
+use tailwater_shadow::Shadow;
 use tailwater_shards::{Accepted, Listener, Mesh, MeshEnds, ShardId, Shutdown, spawn, timeout};
 
 use crate::admission::{Admission, Place, Turned};
@@ -27,10 +28,12 @@ use crate::gate::Gate;
 use crate::hand_out::HandOut;
 use crate::identity::Identity;
 use crate::latency_target;
-use crate::limits::{DRAIN_GATE_MAX, DRAIN_MAX, MESH_CAPACITY, STORAGE_SHUTDOWN_MAX};
+use crate::limits::{
+    DRAIN_GATE_MAX, DRAIN_MAX, MESH_CAPACITY, SHADOW_MEMORY_DIVISOR, STORAGE_SHUTDOWN_MAX,
+};
 use crate::security::{AuditSink, Entrance, upkeep};
 use crate::server::StartInfo;
-use crate::shard::{Door, Guard, Shard};
+use crate::shard::{Door, Shard};
 
 /// Which of the configured listeners.
 pub(crate) type ListenerIndex = usize;
@@ -82,6 +85,8 @@ pub struct Program {
     pub(crate) buckets: Arc<Buckets>,
     /// Where the audit log is written, if there is one.
     pub(crate) audit: Option<Arc<AuditSink>>,
+    /// What copies topics of another cluster, if anything does.
+    pub(crate) shadow: Option<Arc<Shadow>>,
     started: HandOut<SyncSender<Result<StartInfo, StartError>>>,
 }
 
@@ -114,7 +119,12 @@ impl Program {
         let entrances = entrances.map_err(StartError::Config)?;
         let (sender, receiver) = sync_channel(1);
         let audit = config.security.audit_log.as_deref().map(AuditSink::parse);
+        let fetched_bytes = config.memory_bytes / u64::from(shards) / SHADOW_MEMORY_DIVISOR;
         let program = Self {
+            shadow: config
+                .shadow
+                .clone()
+                .map(|own| Shadow::new(own, shards, fetched_bytes)),
             buckets: Arc::default(),
             audit: audit.map(Arc::new),
             config,
@@ -158,6 +168,10 @@ impl Program {
             let accepting = Rc::clone(&node).accept_own(mesh.clone());
             spawn("own port", accepting).detach();
         }
+        let copying = self
+            .shadow
+            .clone()
+            .map(|shadow| spawn("shadow", Rc::clone(&node).copy(shadow)));
         if me == ShardId(0) {
             let started = self.started.take(me).expect("shard 0 runs once");
             // Dropped when the server stops, and the listener with it.
@@ -165,6 +179,7 @@ impl Program {
             select(lead, self.shutdown.triggered().boxed_local()).await;
         }
         self.shutdown.triggered().await;
+        drop(copying);
         node.stop().await;
         mesh.close();
     }
@@ -213,6 +228,14 @@ impl Node {
                 node.serve(accepted, place, listener);
                 std::future::ready(Answer::Taken).boxed_local()
             }
+        }
+    }
+
+    /// Runs this shard's part of the shadow, from when all shards stand until it is dropped.
+    async fn copy(self: Rc<Self>, shadow: Arc<Shadow>) {
+        self.program.opened.triggered().await;
+        if let Some(broker) = self.broker() {
+            join_all(shadow.start(&broker)).await;
         }
     }
 
@@ -365,9 +388,9 @@ impl Node {
                     entrance: Arc::clone(entrance),
                 })
                 .collect();
-            let guard = Guard::new(&self.program);
+
             let first = doors.first().expect("there is a listener").clone();
-            let shard = Shard::new(broker, first, guard, limits, request_memory, memory);
+            let shard = Shard::new(broker, first, &self.program, limits, request_memory, memory);
             shard.start_sweeping(self.program.censuses.clone());
             standing.servers = doors
                 .into_iter()

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use tailwater_shadow::Shadow;
 use tailwater_shards::{BootError, Counters, Engine, Figures, Poll, RunConfig, Running};
 
 use crate::census::Censuses;
@@ -34,6 +35,7 @@ impl Server {
         let (program, started) = Program::new(config)?;
         let shutdown = program.shutdown();
         let censuses = program.censuses.clone();
+        let shadow = program.shadow.clone();
         let main = move |me| Arc::clone(&program).run(me);
         let running = tailwater_shards::run(run, main)
             .map_err(|error| StartError::Engine(error.to_string()))?;
@@ -44,6 +46,7 @@ impl Server {
                     info,
                     shutdown: Shutdown { switch: shutdown },
                     censuses,
+                    shadow,
                     running,
                 })
             }
@@ -221,6 +224,7 @@ pub struct RunningServer {
     info: StartInfo,
     shutdown: Shutdown,
     censuses: Censuses,
+    shadow: Option<Arc<Shadow>>,
     running: Running,
 }
 
@@ -254,6 +258,11 @@ impl RunningServer {
     /// What tells of its connections and partitions.
     pub fn censuses(&self) -> Censuses {
         self.censuses.clone()
+    }
+
+    /// What copies topics of another cluster, if anything does.
+    pub fn shadow(&self) -> Option<Arc<Shadow>> {
+        self.shadow.clone()
     }
 
     /// What its shards count by name; readable while they run and after.

@@ -9,6 +9,7 @@ use tailwater_broker::Broker;
 use tailwater_broker::fetch::ReplyMemory;
 use tailwater_security::tls::Secret;
 use tailwater_security::{Buckets, Principal};
+use tailwater_shadow::Shadow;
 use tailwater_shards::sync::Semaphore;
 use tailwater_shards::{Counter, Instant, Stream, aside, count, now, timeout};
 
@@ -103,6 +104,8 @@ pub(crate) struct Shard {
     pub(crate) identity: Identity,
     pub(crate) entrance: Arc<Entrance>,
     pub(crate) guard: Rc<Guard>,
+    /// What copies topics of another cluster, if anything does.
+    pub(crate) shadow: Option<Arc<Shadow>>,
     pub(crate) registry: Rc<Registry>,
     replies: ReplyMemory,
     pub(crate) large_replies: Rc<LargeReplies>,
@@ -117,7 +120,7 @@ impl Shard {
     pub(crate) fn new(
         broker: Broker,
         door: Door,
-        guard: Guard,
+        program: &Program,
         limits: ConnectionLimits,
         request_memory_bytes: u64,
         memory_bytes: u64,
@@ -127,7 +130,8 @@ impl Shard {
             broker,
             identity: door.identity,
             entrance: door.entrance,
-            guard: Rc::new(guard),
+            guard: Rc::new(Guard::new(program)),
+            shadow: program.shadow.clone(),
             registry: Rc::new(Registry::default()),
             large_replies: Rc::new(LargeReplies::new(replies.clone())),
             replies,

@@ -81,7 +81,7 @@ async fn read(broker: &Broker, world: &Shared, topic: &Topic, tp: Tp) -> Option<
         log_start: -1,
         high_watermark: -1,
         last_stable: -1,
-        leader_epoch: broker.leader_epoch(topic),
+        leader_epoch: broker.leader_epoch(topic, tp.1),
         batches: Vec::new(),
         times: Vec::new(),
         epochs: Vec::new(),

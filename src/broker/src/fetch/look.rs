@@ -191,7 +191,7 @@ fn part_of(
     if !terms.reach.covers_partition(broker, tp) {
         // Nobody is watched there: the error is told again until the partition is not asked for.
         return Err(Box::new(ReadOutcome {
-            leader_epoch: Some(broker.leader_epoch(topic)),
+            leader_epoch: Some(broker.leader_epoch(topic, tp.partition)),
             ..ReadOutcome::failed(BrokerError::NotLeaderOrFollower)
         }));
     }

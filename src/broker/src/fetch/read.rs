@@ -10,7 +10,7 @@ use futures_util::future::{Either, FutureExt, LocalBoxFuture, Ready, ready};
 use std::rc::Rc;
 use tailwater_shards::Marker;
 use tailwater_shards::planted::{self, Planted};
-use tailwater_storage::{AbortedTransaction, Read, ReadError, TopicPartition};
+use tailwater_storage::{AbortedTransaction, Read, ReadError, Timeline, TopicPartition};
 
 /// What a fetch wants of the partitions of one owner.
 #[derive(Debug)]
@@ -104,6 +104,8 @@ enum Checked {
 /// What can be read of a partition: from the fetch offset up to there.
 struct Readable {
     partition: Rc<Partition>,
+    /// That of its log when the fetch offset was checked.
+    timeline: Timeline,
     from: i64,
     upto: i64,
     bytes_max: usize,
@@ -174,7 +176,7 @@ impl Found {
         read: Result<Read, ReadError>,
         aborted: Vec<AbortedTransaction>,
     ) {
-        let outcome = match read {
+        let outcome = match part.partition.log().check_timeline(part.timeline).and(read) {
             // Only what can be read is read.
             Ok(read) => ReadOutcome {
                 starved: read.bytes == 0,
@@ -260,6 +262,7 @@ fn look(
     }
     match check(&partition, &part, isolation) {
         Ok(Some(upto)) => Checked::Readable(Readable {
+            timeline: partition.log().timeline(),
             partition,
             from: part.fetch_offset,
             upto,

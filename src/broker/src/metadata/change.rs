@@ -1,5 +1,6 @@
 //! A change of the metadata, as it is decided, logged and applied.
 
+use super::Origin;
 use super::security::SecurityChange;
 use crate::BrokerError;
 use crate::codec::{Decoder, Encoder};
@@ -42,6 +43,15 @@ pub(crate) enum Change {
     GrantProducerIds { end: i64 },
     /// Of users and their rights.
     Secure(SecurityChange),
+    /// A topic is there from now on, and copies another.
+    CreateShadow {
+        id: Uuid,
+        name: Arc<str>,
+        overrides: BTreeMap<String, String>,
+        origin: Arc<Origin>,
+    },
+    /// A topic has this origin, and at least the partitions that the origin has epochs of.
+    SetOrigin { id: Uuid, origin: Arc<Origin> },
 }
 
 impl Change {
@@ -91,6 +101,23 @@ impl Change {
                 out.u8(7);
                 change.encode(&mut out);
             }
+            Self::CreateShadow {
+                id,
+                name,
+                overrides,
+                origin,
+            } => {
+                out.u8(8);
+                out.uuid(*id);
+                out.text(name);
+                out.map(overrides);
+                origin.encode(&mut out);
+            }
+            Self::SetOrigin { id, origin } => {
+                out.u8(9);
+                out.uuid(*id);
+                origin.encode(&mut out);
+            }
         }
         out.finish()
     }
@@ -127,6 +154,16 @@ impl Change {
             },
             6 => Self::GrantProducerIds { end: from.i64()? },
             7 => Self::Secure(SecurityChange::decode(&mut from)?),
+            8 => Self::CreateShadow {
+                id: from.uuid()?,
+                name: from.text()?.into(),
+                overrides: from.map()?,
+                origin: Origin::decode(&mut from)?,
+            },
+            9 => Self::SetOrigin {
+                id: from.uuid()?,
+                origin: Origin::decode(&mut from)?,
+            },
             other => {
                 return Err(BrokerError::StoredMetadata(format!(
                     "kind {other} of change is not known"

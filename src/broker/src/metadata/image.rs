@@ -1,7 +1,8 @@
 //! The metadata as of one version: immutable, shared by all shards.
 
 use super::security::{Security, SecurityChange};
-use super::{OFFSETS_TOPIC, TRANSACTIONS_TOPIC, TopicKey, TopicTarget};
+use super::{OFFSETS_TOPIC, Origin, Phase, TRANSACTIONS_TOPIC, TopicKey, TopicTarget};
+use crate::BrokerError;
 use crate::config::{BrokerSettings, TopicConfig};
 use rpds::RedBlackTreeMapSync;
 use std::collections::BTreeMap;
@@ -23,9 +24,36 @@ pub struct Topic {
     pub overrides: BTreeMap<String, String>,
     /// What holds: overrides over the broker's settings.
     pub config: TopicConfig,
+    /// What it copies, or has copied.
+    pub origin: Option<Arc<Origin>>,
 }
 
 impl Topic {
+    /// Its origin while it is a shadow: until its promotion is complete no client changes it.
+    pub fn shadow(&self) -> Option<&Origin> {
+        self.origin
+            .as_deref()
+            .filter(|origin| !matches!(origin.phase, Phase::Promoted { .. }))
+    }
+
+    /// Its origin while records come from there.
+    pub fn followed(&self) -> Option<&Origin> {
+        self.origin
+            .as_deref()
+            .filter(|origin| origin.phase == Phase::Following)
+    }
+
+    /// Refuses a client's change of a shadow.
+    pub(crate) fn check_own(&self) -> Result<(), BrokerError> {
+        match self.shadow() {
+            None => Ok(()),
+            Some(origin) => Err(BrokerError::Shadowed {
+                topic: self.name.clone(),
+                of: origin.source.clone(),
+            }),
+        }
+    }
+
     /// Whether it is the broker's own: clients may read it, and not write it.
     pub fn is_internal(&self) -> bool {
         matches!(&*self.name, OFFSETS_TOPIC | TRANSACTIONS_TOPIC)

@@ -3,6 +3,7 @@
 mod change;
 mod controller;
 mod image;
+mod origin;
 pub mod security;
 mod service;
 mod state;
@@ -16,10 +17,14 @@ use uuid::Uuid;
 
 pub(crate) use change::Change;
 pub(crate) use controller::{
-    Controller, PRODUCER_ID_BLOCK, broker_scope, unexpected_broker_id, unknown_resource,
+    Controller, PRODUCER_ID_BLOCK, PRODUCER_IDS_OF_GENERATION, ShadowRequest, broker_scope,
+    unexpected_broker_id, unknown_resource,
 };
-pub use controller::{Refusable, SecurityRefusal, SecurityReply, SecurityRequest, Upsertion};
+pub use controller::{
+    Refusable, SecurityRefusal, SecurityReply, SecurityRequest, SourceTopic, Upsertion,
+};
 pub use image::{MetadataImage, Topic};
+pub use origin::{Handover, Origin, Phase, SOURCE_CONFIG};
 pub(crate) use service::{
     ControllerReply, ControllerRequest, ControllerService, Publication, control,
 };

@@ -9,7 +9,7 @@ use super::controller::{Controller, Decision};
 use super::image::MetadataImage;
 use super::{
     CreatePartitions, CreateTopic, CreateTopicOutcome, DeletedTopic, SecurityReply,
-    SecurityRequest, TopicKey,
+    SecurityRequest, ShadowRequest, TopicKey,
 };
 use crate::BrokerError;
 use crate::broker::Inner;
@@ -49,6 +49,7 @@ pub(crate) enum ControllerRequest {
     },
     ProducerIds,
     Secure(SecurityRequest),
+    Shadow(ShadowRequest),
 }
 
 /// What the controller answers.
@@ -61,6 +62,7 @@ pub(crate) enum ControllerReply {
     /// The first id of a block.
     ProducerIds(Result<i64, BrokerError>),
     Secured(SecurityReply),
+    Shadowed(Result<(), BrokerError>),
     /// The changes could not be made durable.
     Failed(BrokerError),
 }
@@ -116,13 +118,13 @@ pub(crate) async fn control(broker: Rc<Inner>, request: ControllerRequest) -> Co
 /// Whether the bug of this change's kind is planted: it is answered before it is durable.
 fn is_answered_early(change: &Change) -> bool {
     planted::is(match change {
-        Change::CreateTopic { .. } => Planted::CreateAnsweredEarly,
+        Change::CreateTopic { .. } | Change::CreateShadow { .. } => Planted::CreateAnsweredEarly,
         Change::DeleteTopic { .. } => Planted::DeleteAnsweredEarly,
         Change::SetPartitions { .. } => Planted::PartitionsAnsweredEarly,
         Change::SetTopicOverrides { .. } | Change::SetBrokerValues { .. } => {
             Planted::ConfigAnsweredEarly
         }
-        Change::Secure(_) => Planted::ConfigAnsweredEarly,
+        Change::Secure(_) | Change::SetOrigin { .. } => Planted::ConfigAnsweredEarly,
         Change::GrantProducerIds { .. } => Planted::ProducerIdsReused,
     })
 }
@@ -159,6 +161,9 @@ fn decide(controller: &mut Controller, request: ControllerRequest) -> Decision<C
             .map(Reply::ConfigsAltered),
         ControllerRequest::ProducerIds => controller.grant_producer_ids().map(Reply::ProducerIds),
         ControllerRequest::Secure(request) => controller.secure(request).map(Reply::Secured),
+        ControllerRequest::Shadow(request) => controller
+            .shadow(request, &mut fresh_topic_id)
+            .map(Reply::Shadowed),
     }
 }
 

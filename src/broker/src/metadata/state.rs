@@ -1,5 +1,6 @@
 //! The metadata as shard 0 holds it: replayed at the start, changed by the controller.
 
+use super::Origin;
 use super::change::Change;
 use super::image::{MetadataImage, Topic};
 use super::security::SecurityChange;
@@ -11,7 +12,9 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 /// The format of snapshots.
-const SNAPSHOT_VERSION: u8 = 2;
+const SNAPSHOT_VERSION: u8 = 3;
+/// The last one that has nothing of shadows.
+const WITHOUT_ORIGINS: u8 = 2;
 /// The last one that has nothing of users.
 const WITHOUT_USERS: u8 = 1;
 
@@ -146,9 +149,31 @@ impl MetadataState {
                 self.next_producer_id = self.next_producer_id.max(*end);
             }
             Change::Secure(change) => self.image.secure(change),
+            Change::CreateShadow {
+                id,
+                name,
+                overrides,
+                origin,
+            } => {
+                self.create(*id, name, 1, 0, overrides)?;
+                self.set_origin(*id, origin.clone());
+            }
+            Change::SetOrigin { id, origin } => self.set_origin(*id, origin.clone()),
         }
         self.image.raise_version();
         Ok(())
+    }
+
+    fn set_origin(&mut self, id: Uuid, origin: Arc<Origin>) {
+        if let Some(topic) = self.image.topic_by_id(id) {
+            let copied =
+                i32::try_from(origin.epochs.len()).expect("an entry of the log holds fewer");
+            self.image.insert(Topic {
+                partitions: topic.partitions.max(copied),
+                origin: Some(origin),
+                ..Topic::clone(topic)
+            });
+        }
     }
 
     fn create(
@@ -187,6 +212,7 @@ impl MetadataState {
             created_generation,
             config: TopicConfig::resolve(self.image.settings(), overrides),
             overrides: overrides.clone(),
+            origin: None,
         });
         Ok(())
     }
@@ -209,6 +235,16 @@ impl MetadataState {
         let users = self.image.security().changes();
         out.count(users.len());
         users.iter().for_each(|change| change.encode(&mut out));
+        let origins = self
+            .image
+            .topics()
+            .filter_map(|topic| Some((topic.id, topic.origin.as_ref()?)));
+        let origins: Vec<_> = origins.collect();
+        out.count(origins.len());
+        for (id, origin) in origins {
+            out.uuid(id);
+            origin.encode(&mut out);
+        }
         out.finish()
     }
 
@@ -238,6 +274,11 @@ impl MetadataState {
         if version > WITHOUT_USERS {
             for _ in 0..from.count(1)? {
                 state.image.secure(&SecurityChange::decode(&mut from)?);
+            }
+        }
+        if version > WITHOUT_ORIGINS {
+            for _ in 0..from.count(16)? {
+                state.set_origin(from.uuid()?, Origin::decode(&mut from)?);
             }
         }
         from.finish()?;

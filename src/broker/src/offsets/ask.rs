@@ -120,7 +120,8 @@ fn check_deletable(broker: &Inner, topic: TopicTarget) -> Result<(), BrokerError
             "Cannot delete records of internal topic {}.",
             topic.name
         ))),
-        _ => Ok(()),
+        Some(topic) => topic.check_own(),
+        None => Ok(()),
     }
 }
 

@@ -294,6 +294,7 @@ fn check_part(
         let sentence = format!("Cannot append to internal topic {}", topic.name);
         return Err(BrokerError::InvalidTopic(sentence).into());
     }
+    topic.check_own()?;
     let zstd_allowed = request.zstd_allowed;
     let tp = TopicPartition::new(topic.id, part.partition);
     if !reach.covers_partition(broker, tp) {

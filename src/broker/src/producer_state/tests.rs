@@ -2,6 +2,7 @@ use super::*;
 use crate::produce::InTransaction;
 use tailwater_record::{BatchBuilder, EndMarker, NewRecord};
 use tailwater_shards::planted::{self, Planted};
+use tailwater_storage::BatchSummary;
 
 const DAY_MS: i64 = 86_400_000;
 

@@ -112,12 +112,12 @@ pub(super) fn carry_out(
     .detach();
 }
 
-/// The partitions that are still there. What was deleted needs no end.
+/// The partitions that are still there. What was deleted needs no end, nor does a shadow, which took no record.
 fn tps_of(broker: &Inner, work: &EndTransaction) -> Vec<TopicPartition> {
     let image = broker.image();
     let topics = work.partitions.iter();
     let tps = topics.filter_map(|(name, partitions)| {
-        let topic = image.topic(name)?;
+        let topic = image.topic(name).filter(|topic| topic.shadow().is_none())?;
         let own = partitions.iter().filter(|own| **own < topic.partitions);
         Some(own.map(|own| TopicPartition::new(topic.id, *own)))
     });
@@ -204,6 +204,7 @@ fn end_one(
     ending: &Ending,
 ) -> Result<Position, BrokerError> {
     let partition = broker.partitions.borrow().find(tp)?;
+    partition.topic().check_own()?;
     let image = broker.image();
     let is_of_groups = image
         .topic(Groups::TOPIC.name)

@@ -16,6 +16,7 @@ use tailwater_admin::Guard;
 use tailwater_broker::BrokerSettings;
 use tailwater_security::tls::{ClientAuth, Keystore, Secret, ServerTls};
 use tailwater_server::{ConnectionLimits, Engine, FirstUser, Poll, SecurityConfig, ServerConfig};
+use tailwater_shadow::ShadowConfig;
 use tailwater_storage::STAGING_DIR_NAME;
 
 use crate::machine;
@@ -122,6 +123,7 @@ pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, Setting
         memory_bytes: settings
             .parse("memory", |text| at_least(text, MEMORY_BYTES_MIN))?
             .unwrap_or_else(machine::memory_bytes_default),
+        shadow: None,
         limits,
         broker,
     })
@@ -380,6 +382,18 @@ fn limits(
             .map(Duration::from_millis),
         request_bytes_max: checked.request_bytes_max,
     })
+}
+
+/// Has the broker copy topics. Unless it is told to, it then makes none by itself: a consumer that asked too early
+/// would take a name of the source's.
+pub(crate) fn follow(config: &mut ServerConfig, shadow: Option<ShadowConfig>) {
+    if shadow.is_some() {
+        config
+            .broker
+            .entry("auto.create.topics.enable".to_owned())
+            .or_insert_with(|| "false".to_owned());
+    }
+    config.shadow = shadow;
 }
 
 #[cfg(test)]

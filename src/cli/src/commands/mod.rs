@@ -26,6 +26,7 @@ mod produce;
 mod profiles;
 mod quotas;
 mod reading;
+mod shadow;
 mod shell;
 mod target;
 mod times;
@@ -42,6 +43,7 @@ use tailwater_client::Error;
 pub(crate) use check::UNKNOWN;
 pub(crate) use completions::complete;
 pub(crate) use orders::keep_ordering;
+pub(crate) use shadow::Source;
 
 /// Kafka's code for a topic that is not there.
 const TOPIC_UNKNOWN: i16 = 3;
@@ -93,6 +95,9 @@ pub(crate) enum Command {
     /// List, make, end tokens by which programs log in for a user
     #[command(subcommand)]
     Tokens(tokens::Tokens),
+    /// Run a broker that copies live topics of any Kafka; see how far they are, verify and promote them
+    #[command(subcommand)]
+    Shadow(shadow::Shadow),
     /// Keep names for clusters
     #[command(subcommand)]
     Profile(profiles::Profile),
@@ -157,6 +162,7 @@ pub(crate) fn run(command: &Command) -> u8 {
         Command::Acls(acls) => acls.run(),
         Command::Quotas(quotas) => quotas.run(),
         Command::Tokens(tokens) => tokens.run(),
+        Command::Shadow(shadow) => shadow.run(),
         Command::Profile(profile) => profile.run(),
         Command::Shell(shell) => shell.run(),
         Command::Completions(completions) => completions.run(),

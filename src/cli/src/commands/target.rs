@@ -49,6 +49,16 @@ impl Target {
         }
     }
 
+    /// These brokers with these settings, whatever profile is in use.
+    pub(super) fn named(bootstrap: &str, file: Option<&Path>, settings: &[String]) -> Self {
+        Self {
+            bootstrap: Some(bootstrap.to_owned()),
+            file: file.map(Path::to_owned),
+            setting: settings.to_vec(),
+            profile: None,
+        }
+    }
+
     /// Brokers and settings as they are written, the profile's first.
     pub(super) fn resolved(&self) -> anyhow::Result<(String, Vec<String>)> {
         let mut profile = profiles::chosen(self.profile.as_deref())?;

@@ -73,7 +73,7 @@ pub(super) fn leader<'a>(shard: &'a Shard, topic: &Topic, partition: i32) -> &'a
 pub(super) fn current_leader(shard: &Shard, topic: &Topic, partition: i32) -> CurrentLeader {
     CurrentLeader {
         leader_id: leader(shard, topic, partition).id,
-        leader_epoch: shard.broker.leader_epoch(topic),
+        leader_epoch: shard.broker.leader_epoch(topic, partition),
     }
 }
 

@@ -1,9 +1,12 @@
 //! DescribeConfigs.
 
 use tailwater_broker::BrokerError;
-use tailwater_broker::config::{ConfigEntry, ConfigQuery, ConfigResource, ResourceKind};
+use tailwater_broker::config::{
+    ConfigEntry, ConfigQuery, ConfigResource, ConfigSource, ConfigType, ResourceKind,
+};
 use tailwater_broker::error_code;
 use tailwater_security::Operation;
+use tailwater_shadow::{STATUS_CONFIG, Status};
 use tailwater_wire::messages::describe_configs_request::DescribeConfigsResource;
 use tailwater_wire::messages::describe_configs_response::{
     DescribeConfigsResourceResult, DescribeConfigsResult, DescribeConfigsSynonym,
@@ -14,6 +17,9 @@ use tailwater_wire::{Response, StrBytes};
 use super::common::{config_refusal, text};
 use crate::router::RequestContext;
 use crate::shard::Shard;
+
+/// From this version on a value may be longer than 32 KiB.
+const LONG_VALUES_FROM: i16 = 4;
 
 const TOO_MUCH: &str =
     "The answer would be larger than this broker's memory for one: ask for fewer resources.";
@@ -36,6 +42,9 @@ pub(crate) fn handle(
         let ConfigResource { kind, name } = &query.resource;
         let outcomes = match config_refusal(&authorizer, Operation::DescribeConfigs, *kind, name) {
             Some(error) => vec![(query.resource, Err(error))],
+            None if asks_for_status(&query) && context.header.version >= LONG_VALUES_FROM => {
+                vec![(query.resource, Ok(vec![shadow_status(shard)]))]
+            }
             None => shard
                 .broker
                 .describe_configs(vec![query], synonyms, documentation),
@@ -47,6 +56,29 @@ pub(crate) fn handle(
         }
     }
     Response::DescribeConfigs(DescribeConfigsResponse::default().with_results(results))
+}
+
+fn asks_for_status(query: &ConfigQuery) -> bool {
+    query.resource.kind == ResourceKind::Broker
+        && query
+            .names
+            .as_ref()
+            .is_some_and(|names| *names == [STATUS_CONFIG])
+}
+
+/// How far the shadows are. It travels as a configuration, so that it needs no port and no right of its own.
+fn shadow_status(shard: &Shard) -> ConfigEntry {
+    let status = Status::of(&shard.broker.image(), shard.shadow.as_deref());
+    ConfigEntry {
+        name: STATUS_CONFIG.to_owned(),
+        value: Some(serde_json::to_string(&status).expect("it is plain data")),
+        read_only: true,
+        source: ConfigSource::Default,
+        sensitive: false,
+        synonyms: Vec::new(),
+        kind: ConfigType::String,
+        documentation: None,
+    }
 }
 
 /// A resource of a few bytes is answered with some ten thousand, and may be named again and again:

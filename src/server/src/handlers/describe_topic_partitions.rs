@@ -129,14 +129,13 @@ impl Page<'_> {
     }
 
     fn topic(&self, topic: &Topic, first: i32, end: i32) -> DescribeTopicPartitionsResponseTopic {
-        let leader_epoch = self.shard.broker.leader_epoch(topic);
         let partition = |index| {
             let leader = broker_id(leader(self.shard, topic, index));
             DescribeTopicPartitionsResponsePartition::default()
                 .with_error_code(NONE)
                 .with_partition_index(index)
                 .with_leader_id(leader)
-                .with_leader_epoch(leader_epoch)
+                .with_leader_epoch(self.shard.broker.leader_epoch(topic, index))
                 .with_replica_nodes(vec![leader])
                 .with_isr_nodes(vec![leader])
                 .with_eligible_leader_replicas(Some(Vec::new()))

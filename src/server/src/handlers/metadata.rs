@@ -244,13 +244,12 @@ fn broker(node: &Node) -> MetadataResponseBroker {
 }
 
 fn known(shard: &Shard, topic: &Topic, operations: i32) -> MetadataResponseTopic {
-    let leader_epoch = shard.broker.leader_epoch(topic);
     let partition = |index| {
         let leader = broker_id(leader(shard, topic, index));
         MetadataResponsePartition::default()
             .with_partition_index(index)
             .with_leader_id(leader)
-            .with_leader_epoch(leader_epoch)
+            .with_leader_epoch(shard.broker.leader_epoch(topic, index))
             .with_replica_nodes(vec![leader])
             .with_isr_nodes(vec![leader])
     };

@@ -39,6 +39,7 @@ pub(crate) fn config(shards: usize) -> ServerConfig {
         memory_bytes: 128 << 20,
         limits: ConnectionLimits::default(),
         broker: BTreeMap::new(),
+        shadow: None,
     }
 }
 

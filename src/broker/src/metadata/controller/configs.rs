@@ -86,6 +86,7 @@ impl Controller {
         match resource.kind {
             ResourceKind::Topic => {
                 let topic = self.topic_to_alter(&resource.name)?;
+                topic.check_own()?;
                 let overrides = alteration.of_topic(topic, self.state.image().settings())?;
                 let changed = overrides != topic.overrides;
                 Ok(changed.then_some(Change::SetTopicOverrides {

@@ -11,6 +11,7 @@ mod create;
 mod delete;
 mod partitions;
 mod security;
+mod shadow;
 #[cfg(test)]
 mod tests;
 
@@ -20,6 +21,8 @@ use crate::BrokerError;
 use crate::nodes::Nodes;
 pub(crate) use configs::{broker_scope, unexpected_broker_id, unknown_resource};
 pub use security::{Refusable, SecurityRefusal, SecurityReply, SecurityRequest, Upsertion};
+pub(crate) use shadow::ShadowRequest;
+pub use shadow::SourceTopic;
 use tailwater_shards::planted::{self, Planted};
 use uuid::Uuid;
 
@@ -32,7 +35,7 @@ pub(crate) const ALL_PARTITIONS_MAX: usize = 200_000;
 /// How many producer ids are granted at once.
 pub(crate) const PRODUCER_ID_BLOCK: i64 = 1000;
 /// How many producer ids a generation may grant before it comes to those of the next one.
-const PRODUCER_IDS_OF_GENERATION: i64 = 1 << 40;
+pub(crate) const PRODUCER_IDS_OF_GENERATION: i64 = 1 << 40;
 
 /// Outcomes, and the changes to log before they may be told.
 #[derive(Debug)]

@@ -66,6 +66,7 @@ impl Controller {
                 wanted.name
             )));
         }
+        topic.check_own()?;
         let has = topic.partitions;
         if wanted.count == has {
             return Err(BrokerError::InvalidPartitions(format!(

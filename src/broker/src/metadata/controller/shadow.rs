@@ -1,0 +1,174 @@
+//! Topics that copy those of another cluster: they come, change and go with their source, until they are promoted.
+//!
+//! Invariant: nothing that a source does reaches a topic that has left [`Phase::Following`].
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tailwater_storage::TopicPartition;
+use uuid::Uuid;
+
+use super::{Controller, Decision, FreshIds};
+use crate::BrokerError;
+use crate::metadata::change::Change;
+use crate::metadata::{
+    Handover, OFFSETS_TOPIC, Origin, Phase, TRANSACTIONS_TOPIC, check_topic_name,
+};
+
+/// A topic as its source has it.
+#[derive(Clone, Debug)]
+pub struct SourceTopic {
+    /// Its name, there and here.
+    pub name: Arc<str>,
+    /// With an epoch for each of its partitions. Those of partitions that are here already do not count.
+    pub origin: Origin,
+    /// Its configurations, from [`crate::Broker::usable_overrides`].
+    pub overrides: BTreeMap<String, String>,
+}
+
+/// What is asked of shadows.
+#[derive(Debug)]
+pub(crate) enum ShadowRequest {
+    /// Make the shadow, or make it like this.
+    Follow(SourceTopic),
+    /// The source has deleted the topic of this shadow.
+    Delete(Uuid),
+    RaiseEpochs(Vec<(TopicPartition, i32)>),
+    BeginPromotion(Uuid),
+    EndPromotion(Uuid, Vec<Handover>),
+}
+
+impl Controller {
+    /// Decides on a request. One that comes too late for its topic changes nothing.
+    pub(crate) fn shadow(
+        &mut self,
+        request: ShadowRequest,
+        fresh_id: FreshIds<'_>,
+    ) -> Decision<Result<(), BrokerError>> {
+        let changes = match request {
+            ShadowRequest::Follow(topic) => match self.follow(topic, fresh_id) {
+                Ok(changes) => changes,
+                Err(error) => {
+                    return Decision {
+                        outcomes: Err(error),
+                        changes: Vec::new(),
+                    };
+                }
+            },
+            ShadowRequest::Delete(id) => {
+                Vec::from_iter(self.followed(id).map(|_| Change::DeleteTopic { id }))
+            }
+            ShadowRequest::RaiseEpochs(epochs) => self.raise_epochs(&epochs),
+            ShadowRequest::BeginPromotion(id) => {
+                let phase = Phase::Promoting {
+                    generation: self.generation,
+                };
+                Vec::from_iter(self.followed(id).map(|origin| in_phase(id, origin, phase)))
+            }
+            ShadowRequest::EndPromotion(id, handovers) => {
+                Vec::from_iter(self.end_promotion(id, handovers))
+            }
+        };
+        changes.iter().for_each(|change| self.take(change));
+        Decision {
+            outcomes: Ok(()),
+            changes,
+        }
+    }
+
+    fn followed(&self, id: Uuid) -> Option<&Origin> {
+        self.state.image().topic_by_id(id)?.followed()
+    }
+
+    fn follow(
+        &self,
+        wanted: SourceTopic,
+        fresh_id: FreshIds<'_>,
+    ) -> Result<Vec<Change>, BrokerError> {
+        let SourceTopic {
+            name,
+            mut origin,
+            overrides,
+        } = wanted;
+        check_topic_name(&name)?;
+        let taken = || BrokerError::TopicAlreadyExists(name.to_string());
+        if matches!(&*name, OFFSETS_TOPIC | TRANSACTIONS_TOPIC) {
+            return Err(taken());
+        }
+        let partitions = origin.epochs.len();
+        let Some(topic) = self.state.image().topic(&name) else {
+            self.check_room(partitions, partitions)?;
+            return Ok(vec![Change::CreateShadow {
+                id: fresh_id(),
+                name,
+                overrides,
+                origin: Arc::new(origin),
+            }]);
+        };
+        let is_same =
+            |had: &&Origin| had.cluster_id == origin.cluster_id && had.is_topic(origin.topic_id);
+        let had = topic.followed().filter(is_same).ok_or_else(taken)?;
+        let added = origin.epochs.get(had.epochs.len()..).unwrap_or_default();
+        self.check_room(partitions, added.len())?;
+        origin.epochs = [&had.epochs, added].concat();
+        if origin.topic_id.is_nil() {
+            origin.topic_id = had.topic_id;
+        }
+        let (id, mut changes) = (topic.id, Vec::new());
+        if origin != *had {
+            changes.push(Change::SetOrigin {
+                id,
+                origin: Arc::new(origin),
+            });
+        }
+        if overrides != topic.overrides {
+            changes.push(Change::SetTopicOverrides { id, overrides });
+        }
+        Ok(changes)
+    }
+
+    fn raise_epochs(&self, epochs: &[(TopicPartition, i32)]) -> Vec<Change> {
+        let mut origins = BTreeMap::new();
+        for (tp, epoch) in epochs {
+            let Some(had) = self.followed(tp.topic) else {
+                continue;
+            };
+            let origin = origins.entry(tp.topic).or_insert_with(|| had.clone());
+            if let Some(known) = origin.epochs.get_mut(tp.partition as usize) {
+                *known = (*known).max(*epoch);
+            }
+        }
+        origins
+            .into_iter()
+            .map(|(id, origin)| Change::SetOrigin {
+                id,
+                origin: Arc::new(origin),
+            })
+            .collect()
+    }
+
+    fn end_promotion(&self, id: Uuid, handovers: Vec<Handover>) -> Option<Change> {
+        let origin = self.state.image().topic_by_id(id)?.shadow()?;
+        let Phase::Promoting { generation } = origin.phase else {
+            return None;
+        };
+        Some(in_phase(
+            id,
+            origin,
+            Phase::Promoted {
+                generation,
+                handovers,
+            },
+        ))
+    }
+}
+
+fn in_phase(id: Uuid, origin: &Origin, phase: Phase) -> Change {
+    Change::SetOrigin {
+        id,
+        origin: Arc::new(Origin {
+            phase,
+            ..origin.clone()
+        }),
+    }
+}

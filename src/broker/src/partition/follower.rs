@@ -1,0 +1,142 @@
+//! A partition whose leader is elsewhere: it takes batches as they come, and goes back when the leader has.
+
+use bytes::Bytes;
+use tailwater_record::{BatchHeader, batches};
+use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::{wall_clock_ms, yield_now};
+use tailwater_storage::BatchSummary;
+
+use super::{HighWatermark, LastStableOffset, Partition, Service};
+use crate::BrokerError;
+use crate::producer_state::ProducerStates;
+
+/// So much is read for its producers before others have their turn.
+const REPLAY_STEP_BYTES: usize = 256 << 10;
+
+/// How a copy gives up records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Back {
+    /// Batches stay that lie wholly below this offset.
+    TruncateTo(i64),
+    /// Nothing stays, and the log begins at this offset.
+    RestartAt(i64),
+}
+
+impl Partition {
+    /// Says why it takes nothing of a source now, if so.
+    pub(crate) fn check_following(&self) -> Result<(), BrokerError> {
+        self.check_in_service()?;
+        self.topic()
+            .followed()
+            .map(drop)
+            .ok_or(BrokerError::NotLeaderOrFollower)
+    }
+
+    pub(crate) fn is_truncating(&self) -> bool {
+        self.service.get() == Service::Truncating
+    }
+
+    /// Clients of a shadow are told the source's epoch that the metadata has.
+    pub(super) fn learn_epoch(&self) {
+        if let Some(origin) = self.topic().followed() {
+            self.log.learn_epoch(origin.epoch(self.tp.partition));
+        }
+    }
+
+    /// Appends a batch of the source, of an epoch that the metadata knows.
+    pub(crate) fn append_copy(
+        &self,
+        batch: Bytes,
+        header: &BatchHeader,
+        expiration_ms: i64,
+    ) -> Result<(), BrokerError> {
+        self.check_following()?;
+        let (got, current) = (header.partition_leader_epoch, self.log.leader_epoch());
+        if got > current {
+            return Err(BrokerError::UnknownLeaderEpoch { got, current });
+        }
+        let summary = BatchSummary::of(header, &batch);
+        self.log.append_as_is(batch, header)?;
+        let aborted = summary.and_then(|batch| {
+            self.producers()
+                .copy(&batch, wall_clock_ms(), expiration_ms)
+        });
+        if let Some(aborted) = aborted {
+            self.log.note_aborted(aborted);
+        }
+        self.appended(header.next_offset(), header.total_bytes());
+        Ok(())
+    }
+
+    /// Goes back, and awaits `announce` before readers are served again: with the next epoch they ask where their
+    /// own has ended (KIP-320). Await it to its end.
+    pub(crate) async fn go_back(
+        &self,
+        back: Back,
+        announce: impl Future<Output = Result<(), BrokerError>>,
+    ) -> Result<(), BrokerError> {
+        self.check_following()?;
+        self.service.set(Service::Truncating);
+        let gone = async {
+            self.cut(back).await?;
+            announce.await
+        }
+        .await;
+        if self.is_truncating() {
+            self.service.set(Service::Open);
+            self.advance();
+            self.mark_all(|marker| marker.mark_urgent());
+        }
+        gone
+    }
+
+    async fn cut(&self, back: Back) -> Result<(), BrokerError> {
+        match back {
+            Back::TruncateTo(offset) => {
+                let producers = self.producers_below(offset).await?;
+                self.log
+                    .truncate_to(offset, |end| self.was_cut(producers, end))
+                    .await?
+            }
+            Back::RestartAt(offset) => {
+                self.log
+                    .restart_at(offset, |end| self.was_cut(ProducerStates::default(), end))
+                    .await?
+            }
+        };
+        Ok(())
+    }
+
+    /// The producers of the last batches below an offset, with every transaction that is open there.
+    async fn producers_below(&self, offset: i64) -> Result<ProducerStates, BrokerError> {
+        let mut producers = ProducerStates::default();
+        let mut at = self.log.replay_from(offset);
+        while at < offset && !planted::is(Planted::ProducersNotCutBack) {
+            let read = self.log.read(at, offset, REPLAY_STEP_BYTES, true).await?;
+            if read.next == at {
+                break;
+            }
+            let bytes = read.slices.concat();
+            for batch in batches(&bytes).flatten() {
+                if let Some(batch) = BatchSummary::of(&batch.header, &bytes[batch.range]) {
+                    producers.copy(&batch, wall_clock_ms(), i64::MAX);
+                }
+            }
+            at = read.next;
+            yield_now().await;
+        }
+        Ok(producers)
+    }
+
+    fn was_cut(&self, mut producers: ProducerStates, end: i64) {
+        let (before, log_start) = (self.producers.take(), self.log_start());
+        if end > log_start {
+            producers.take_idle(before, end, wall_clock_ms());
+        }
+        self.high_watermark.set(HighWatermark(end));
+        self.last_stable_offset
+            .set(LastStableOffset(producers.stable_end(end).max(log_start)));
+        self.producers.replace(producers);
+        self.in_flight.borrow_mut().clear();
+    }
+}

@@ -1,0 +1,105 @@
+//! What a shard does with new metadata: it opens, configures and stops the partitions that it owns.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use tailwater_group::Coordinator as Groups;
+use tailwater_shards::wall_clock_ms;
+use tailwater_storage::{TopicPartition, owner};
+use tailwater_transaction::Transactions;
+
+use crate::broker::Inner;
+use crate::metadata::{Change, Publication, Topic};
+use crate::partition::{Partition, log_config};
+use crate::{BrokerError, coordinator};
+
+impl Inner {
+    /// Takes over new metadata. Until the first await everything is in place, but for the files of
+    /// deleted topics.
+    pub(crate) async fn take_over(self: &Rc<Self>, publication: Arc<Publication>) {
+        let before = self.image.replace(publication.image.clone());
+        let mut dropped = Vec::new();
+        for change in &publication.changes {
+            match change {
+                Change::CreateTopic { id, .. }
+                | Change::CreateShadow { id, .. }
+                | Change::SetPartitions { id, .. }
+                | Change::SetOrigin { id, .. }
+                | Change::SetTopicOverrides { id, .. } => {
+                    let Some(topic) = publication.image.topic_by_id(*id) else {
+                        continue;
+                    };
+                    self.configure(topic);
+                    if let Err(error) = self.open_partitions(topic) {
+                        tracing::error!(topic = %topic.name, %error, "a partition cannot be opened");
+                    }
+                }
+                Change::DeleteTopic { id } => {
+                    dropped.extend(
+                        before
+                            .topic_by_id(*id)
+                            .map(|topic| self.stop_partitions(topic)),
+                    );
+                }
+                Change::SetBrokerValues { .. } => publication
+                    .image
+                    .topics()
+                    .for_each(|topic| self.configure(topic)),
+                Change::GrantProducerIds { .. } | Change::Secure(_) => {}
+            }
+        }
+        coordinator::take_over::<Groups>(self, &publication, &before);
+        coordinator::take_over::<Transactions>(self, &publication, &before);
+        for tp in dropped.into_iter().flatten() {
+            self.storage.drop_log(tp).await;
+        }
+    }
+
+    /// The partitions of a topic that this shard owns.
+    pub(crate) fn own_partitions(&self, topic: &Topic) -> impl Iterator<Item = TopicPartition> {
+        let (id, shard, shards) = (topic.id, self.shard, self.shards);
+        let all = (0..topic.partitions).map(move |partition| TopicPartition::new(id, partition));
+        all.filter(move |tp| owner(*tp, shards) == shard)
+    }
+
+    pub(crate) fn open_partitions(&self, topic: &Arc<Topic>) -> Result<(), BrokerError> {
+        for tp in self.own_partitions(topic) {
+            if self.partitions.borrow().contains(tp) {
+                continue;
+            }
+            // A shadow begins no epoch of its own.
+            let epoch = match topic.followed() {
+                Some(_) => -1,
+                None => self.leader_epoch(topic, tp.partition),
+            };
+            let opened = self.storage.open_log(tp, log_config(topic), epoch);
+            let log = opened.map_err(|error| BrokerError::Storage {
+                detail: error.to_string(),
+            })?;
+            let partition = Partition::open(log, topic.clone(), wall_clock_ms())?;
+            self.partitions.borrow_mut().insert(partition);
+        }
+        Ok(())
+    }
+
+    fn stop_partitions(&self, topic: &Topic) -> Vec<TopicPartition> {
+        let mut stopped = Vec::new();
+        for tp in self.own_partitions(topic) {
+            let partition = self.partitions.borrow_mut().remove(tp);
+            if let Some(partition) = partition {
+                partition.delete();
+                stopped.push(tp);
+            }
+        }
+        stopped
+    }
+
+    fn configure(&self, topic: &Arc<Topic>) {
+        for tp in self.own_partitions(topic) {
+            let partition = self.partitions.borrow().find(tp);
+            if let Ok(partition) = partition {
+                partition.configure(topic.clone());
+            }
+        }
+    }
+}

@@ -1,0 +1,175 @@
+//! `shadow promote`: the copying ends, at a point that is printed.
+
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::bail;
+use clap::Args;
+use serde_json::json;
+use tailwater_broker::metadata::SOURCE_CONFIG;
+use tailwater_client::{ConfigChange, block_on};
+use tailwater_shadow::{Status, TopicState, TopicStatus};
+
+use super::{copy_of, status, time};
+use crate::commands::Silence;
+use crate::commands::output::{Column, Question, Row};
+use crate::commands::target::Blocking;
+
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+
+/// How long the groups' last offsets are waited for; the source may be gone.
+const OFFSETS_WAIT_MAX: Duration = Duration::from_secs(15);
+
+#[derive(Debug, Args)]
+pub(crate) struct Promote {
+    /// Their names
+    #[arg(required = true, value_name = "TOPIC")]
+    topics: Vec<String>,
+    /// First wait until all is copied, no transaction is open, and nobody writes at the source
+    #[arg(long)]
+    until_caught_up: bool,
+    /// For how long nobody has to have written
+    #[arg(long, value_name = "TIME", default_value = "3s", value_parser = time, requires = "until_caught_up")]
+    quiet: Duration,
+    /// When to give up waiting, with nothing promoted
+    #[arg(long, value_name = "TIME", default_value = "600s", value_parser = time, requires = "until_caught_up")]
+    timeout: Duration,
+    #[command(flatten)]
+    question: Question,
+}
+
+const COLUMNS: [Column; 5] = [
+    Column("topic", "its name"),
+    Column("partition", "its index"),
+    Column("offset", "the first that is not the source's"),
+    Column("epoch", "its leader epoch now"),
+    Column("aborted", "transactions that were open there"),
+];
+
+impl Promote {
+    pub(super) fn run(&self) -> anyhow::Result<()> {
+        self.question
+            .answer(&COLUMNS, |client| self.promote(client))
+            .map(drop)
+    }
+
+    fn promote(&self, client: &mut Blocking) -> anyhow::Result<Vec<Row>> {
+        if self.until_caught_up {
+            self.wait_until_caught_up(client)?;
+        }
+        let before = status(client)?;
+        let mut left = self.named(&before)?;
+        left.retain(|of| of.state != TopicState::Promoted);
+        for of in &left {
+            block_on(client.alter_configs(
+                &of.topic,
+                &[ConfigChange::Reset(SOURCE_CONFIG.to_owned())],
+                false,
+            ))?;
+            if of.state == TopicState::Following
+                && let Some(why) = why_not_caught_up(of)
+            {
+                eprintln!("promoted although {why}");
+            }
+        }
+        if before.groups.is_some() {
+            wait_for_offsets(client, &left)?;
+        }
+        let mut rows = Vec::new();
+        for of in self.named(&status(client)?)? {
+            let topic = block_on(client.topic(&of.topic))?;
+            for (partition, (offset, aborted)) in topic.partitions.iter().zip(&of.promoted_at) {
+                rows.push(vec![
+                    json!(of.topic),
+                    json!(partition.index),
+                    json!(offset),
+                    json!(partition.leader_epoch),
+                    json!(aborted),
+                ]);
+            }
+        }
+        Ok(rows)
+    }
+
+    fn named<'a>(&self, status: &'a Status) -> anyhow::Result<Vec<&'a TopicStatus>> {
+        self.topics
+            .iter()
+            .map(|topic| copy_of(status, topic))
+            .collect()
+    }
+
+    /// Until the source, asked `quiet` after all had caught up, still has the same ends.
+    fn wait_until_caught_up(&self, client: &mut Blocking) -> anyhow::Result<()> {
+        eprintln!(
+            "waiting until all is copied and the source has been quiet for {:?}",
+            self.quiet
+        );
+        let due = Instant::now() + self.timeout;
+        let (mut ends, mut since) = (Vec::new(), Instant::now());
+        loop {
+            let status = status(client)?;
+            let mut topics = self.named(&status)?;
+            if let Some(paused) = topics.iter().find(|of| of.state == TopicState::Paused) {
+                bail!(
+                    "{} is not being copied, so it cannot catch up",
+                    paused.topic
+                );
+            }
+            topics.retain(|of| of.state == TopicState::Following);
+            let why_not = topics.iter().find_map(|of| why_not_caught_up(of));
+            let latest: Vec<_> = topics.iter().map(|of| of.source_end).collect();
+            if why_not.is_some() || latest != ends {
+                (ends, since) = (latest, Instant::now());
+            }
+            let silent_ms = topics
+                .iter()
+                .filter_map(|of| of.silent_ms)
+                .max()
+                .unwrap_or(0);
+            if since.elapsed() >= self.quiet + Duration::from_millis(silent_ms) {
+                return Ok(());
+            }
+            if Instant::now() >= due {
+                let why = why_not.unwrap_or_else(|| {
+                    "somebody writes at the source, or it does not answer".to_owned()
+                });
+                return Err(Silence(format!("nothing is promoted: {why}")).into());
+            }
+            sleep(LOOK_EVERY);
+        }
+    }
+}
+
+fn why_not_caught_up(of: &TopicStatus) -> Option<String> {
+    let why = match (&of.problem, of.behind_records) {
+        (Some(problem), _) => format!("is not being copied ({problem})"),
+        (None, None) => "has not heard from its source".to_owned(),
+        (None, Some(0)) if of.in_transaction => "has an open transaction".to_owned(),
+        (None, Some(0)) => return None,
+        (None, Some(records)) => format!("is {records} records behind"),
+    };
+    Some(format!("{} {why}", of.topic))
+}
+
+/// Until the source's groups have been asked for their offsets since these topics were promoted.
+fn wait_for_offsets(client: &mut Blocking, promoted: &[&TopicStatus]) -> anyhow::Result<()> {
+    let due = Instant::now() + OFFSETS_WAIT_MAX;
+    loop {
+        let status = status(client)?;
+        if promoted
+            .iter()
+            .all(|of| copy_of(&status, &of.topic).is_ok_and(|of| of.offsets_settled))
+        {
+            return Ok(());
+        }
+        if Instant::now() >= due {
+            let why = status
+                .groups_problem
+                .or(status.problem)
+                .unwrap_or_else(|| "the source has not told them".to_owned());
+            eprintln!("groups may read records again, as their last offsets are not here: {why}");
+            return Ok(());
+        }
+        sleep(LOOK_EVERY);
+    }
+}

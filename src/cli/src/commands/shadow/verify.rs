@@ -1,0 +1,270 @@
+//! `shadow verify`: reads a topic here and at its source, and compares every batch by its header and its checksum,
+//! which is computed anew.
+//!
+//! Each side compacts at its own times. Where the batches of a compacted topic differ, what has to be equal is the
+//! last committed record of each key; that comparison holds a partition's keys in memory.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::ops::Range;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use clap::Args;
+use serde_json::json;
+use tailwater_client::{Client, Config, Consumer, Record, Thread, When, block_on};
+use tailwater_record::{BatchHeader, batches, computed_crc};
+
+use super::{copy_of, status};
+use crate::commands::output::{Column, Question, Row};
+use crate::commands::target::{Blocking, Target};
+
+#[derive(Debug, Args)]
+pub(crate) struct Verify {
+    /// Its name
+    topic: String,
+    /// Brokers of the source [default: those that the topic is copied from]
+    #[arg(long, value_name = "HOST:PORT,...")]
+    from: Option<String>,
+    /// A file of a client's settings for the source
+    #[arg(long, value_name = "FILE")]
+    from_config: Option<PathBuf>,
+    /// A client's setting for the source, as -X is for the shadow
+    #[arg(long, value_name = "KEY=VALUE")]
+    from_setting: Vec<String>,
+    #[command(flatten)]
+    question: Question,
+}
+
+const COLUMNS: [Column; 6] = [
+    Column("partition", "its index"),
+    Column("from", "the first offset that both have"),
+    Column("to", "where the copy ends"),
+    Column("batches", "how many are equal from the first on"),
+    Column(
+        "behind",
+        "offsets that the source has beyond, which are not compared",
+    ),
+    Column(
+        "verdict",
+        "equal, equal by key (of a compacted topic), or where they differ",
+    ),
+];
+
+/// The shadow, or its source.
+struct Side {
+    topic: Arc<str>,
+    config: Config,
+    client: Blocking,
+}
+
+/// Of each key the offset of its last record, and a hash of that record unless it is a tombstone.
+type Keys = BTreeMap<Vec<u8>, (i64, Option<u64>)>;
+
+impl Verify {
+    pub(super) fn run(&self) -> anyhow::Result<()> {
+        let mut differing = 0;
+        self.question
+            .answer(&COLUMNS, |client| self.compare(client, &mut differing))?;
+        ensure!(
+            differing == 0,
+            "{} differs from its source in {differing} of its partitions",
+            self.topic
+        );
+        Ok(())
+    }
+
+    fn compare(&self, client: &mut Blocking, differing: &mut usize) -> anyhow::Result<Vec<Row>> {
+        let status = status(client)?;
+        let copy = copy_of(&status, &self.topic)?;
+        let configs = block_on(client.configs(&self.topic))?;
+        let is_compacted = configs.iter().any(|entry| {
+            entry.name == "cleanup.policy"
+                && entry
+                    .value
+                    .as_ref()
+                    .is_some_and(|policy| policy.contains("compact"))
+        });
+        let source = Target::named(
+            self.from.as_ref().unwrap_or(&copy.source),
+            self.from_config.as_deref(),
+            &self.from_setting,
+        );
+        let mut here = Side::open(&self.question.target, &self.topic)?;
+        let mut there = Side::open(&source, &self.topic)
+            .context("the source, whose settings --from-config names")?;
+        let at_source = block_on(there.client.topic(&self.topic))?.partitions.len() as i32;
+        let copied = if copy.promoted_at.is_empty() {
+            copy.partitions
+        } else {
+            copy.promoted_at.len() as i32
+        };
+        ensure!(
+            copied == at_source,
+            "the source has {at_source} partitions, and {copied} are copied"
+        );
+        let mut rows = Vec::new();
+        for index in 0..copied {
+            let (ours, theirs) = (here.offsets(index)?, there.offsets(index)?);
+            let promoted_at = copy
+                .promoted_at
+                .get(index as usize)
+                .map(|(offset, _)| *offset);
+            let end = promoted_at.unwrap_or(ours.end);
+            let both = ours.start.max(theirs.start).min(end)..end;
+            let (equal, mut difference) =
+                compare_batches(&mut here, &mut there, index, both.clone())?;
+            let by_key = difference.is_some() && is_compacted && end <= theirs.end;
+            if by_key {
+                difference = compare_keys(&here, &there, index, both.clone())?;
+            }
+            if promoted_at.is_none() && ours.start > theirs.start {
+                difference = Some(theirs.start);
+            }
+            *differing += usize::from(difference.is_some());
+            let verdict = match difference {
+                Some(offset) => format!("differs at offset {offset}"),
+                None if by_key => "equal by key".to_owned(),
+                None => "equal".to_owned(),
+            };
+            rows.push(vec![
+                json!(index),
+                json!(both.start),
+                json!(end),
+                json!(equal),
+                json!((theirs.end - end).max(0)),
+                json!(verdict),
+            ]);
+        }
+        Ok(rows)
+    }
+}
+
+/// How many batches are equal, and the offset of the first that is not.
+fn compare_batches(
+    here: &mut Side,
+    there: &mut Side,
+    index: i32,
+    mut left: Range<i64>,
+) -> anyhow::Result<(u64, Option<i64>)> {
+    let (mut ours, mut theirs, mut equal) = (VecDeque::new(), VecDeque::new(), 0);
+    while !left.is_empty() {
+        if ours.is_empty() {
+            ours = here.batches(index, left.start)?;
+        }
+        if theirs.is_empty() {
+            theirs = there.batches(index, left.start)?;
+        }
+        match (ours.pop_front(), theirs.pop_front()) {
+            (Some(own), Some(other)) if own == other => left.start = own.0.next_offset(),
+            _ => return Ok((equal, Some(left.start))),
+        }
+        equal += 1;
+    }
+    Ok((equal, None))
+}
+
+/// The least offset of a record that is its key's last on one side only.
+fn compare_keys(
+    here: &Side,
+    there: &Side,
+    index: i32,
+    both: Range<i64>,
+) -> anyhow::Result<Option<i64>> {
+    let (ours, our_end) = here.keys(index, both.start)?;
+    let (theirs, their_end) = there.keys(index, both.start)?;
+    let end = both.end.min(our_end).min(their_end);
+    let differs_at = |key: &Vec<u8>| {
+        let lasts = [ours.get(key), theirs.get(key)];
+        // A later record may have taken the place of the one that was copied.
+        let is_newer = lasts.iter().flatten().any(|(offset, _)| *offset >= end);
+        let [own, other] = lasts.map(|last| last.filter(|(_, hash)| hash.is_some()));
+        own.or(other)
+            .filter(|_| !is_newer && own != other)
+            .map(|(offset, _)| *offset)
+    };
+    Ok(ours
+        .keys()
+        .chain(theirs.keys())
+        .filter_map(differs_at)
+        .min())
+}
+
+impl Side {
+    fn open(target: &Target, topic: &str) -> anyhow::Result<Self> {
+        let config = Config {
+            reads_uncommitted: true,
+            ..target.config()?
+        };
+        let client = block_on(Client::connect(Thread::default(), config.clone()))?;
+        Ok(Self {
+            topic: topic.into(),
+            config,
+            client,
+        })
+    }
+
+    fn offsets(&mut self, index: i32) -> anyhow::Result<Range<i64>> {
+        let mut at = |when| {
+            block_on(
+                self.client
+                    .places(&[(Arc::clone(&self.topic), index, when)]),
+            )
+        };
+        Ok(at(When::Earliest)?[0]..at(When::Latest)?[0])
+    }
+
+    /// Headers from an offset on, each with the checksum that its batch has in fact.
+    fn batches(
+        &mut self,
+        index: i32,
+        offset: i64,
+    ) -> anyhow::Result<VecDeque<(BatchHeader, Option<u32>)>> {
+        let bytes = block_on(self.client.batches(&self.topic, index, offset))?;
+        let found = batches(&bytes)
+            .flatten()
+            .filter(|batch| batch.header.next_offset() > offset);
+        Ok(found
+            .map(|batch| (batch.header, computed_crc(&bytes[batch.range])))
+            .collect())
+    }
+
+    /// Of the committed records from an offset on, and where these end.
+    fn keys(&self, index: i32, from: i64) -> anyhow::Result<(Keys, i64)> {
+        let config = Config {
+            reads_uncommitted: false,
+            ..self.config.clone()
+        };
+        let mut consumer = Consumer::new(block_on(Client::connect(Thread::default(), config))?);
+        let end = block_on(consumer.client().places(&[(
+            Arc::clone(&self.topic),
+            index,
+            When::Latest,
+        )]))?[0];
+        consumer.assign(&self.topic, index, from);
+        let mut keys = Keys::new();
+        while consumer.positions().values().any(|at| *at < end) {
+            for fetched in block_on(consumer.poll(Duration::from_millis(500)))? {
+                keys.extend(fetched.records.iter().filter_map(|record| {
+                    Some((
+                        record.key.as_ref()?.to_vec(),
+                        (record.offset, hash_of(record)),
+                    ))
+                }));
+            }
+        }
+        Ok((keys, end))
+    }
+}
+
+fn hash_of(record: &Record) -> Option<u64> {
+    let mut hasher = DefaultHasher::new();
+    (record.timestamp, record.value.as_ref()?).hash(&mut hasher);
+    record
+        .headers
+        .iter()
+        .for_each(|header| (&header.key, &header.value).hash(&mut hasher));
+    Some(hasher.finish())
+}

@@ -1,0 +1,49 @@
+//! Record batches as a broker has them, not taken apart.
+
+use bytes::Bytes;
+use kafka_protocol::messages::FetchRequest;
+use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
+
+use crate::client::topic_name;
+use crate::{Client, Error, Runtime};
+
+/// How much one call brings, or one batch that is larger.
+const BYTES_MAX: i32 = 4 << 20;
+
+impl<R: Runtime> Client<R> {
+    /// Batches from the one that holds `offset` on, those of aborted transactions and control batches too. The last
+    /// may be cut off. Nothing at the high watermark: it does not wait.
+    ///
+    /// # Errors
+    /// The partition or the offset is not there, or may not be read.
+    pub async fn batches(
+        &mut self,
+        topic: &str,
+        partition: i32,
+        offset: i64,
+    ) -> Result<Bytes, Error> {
+        let wanted = FetchPartition::default()
+            .with_partition(partition)
+            .with_fetch_offset(offset)
+            .with_partition_max_bytes(BYTES_MAX);
+        let wanted = FetchTopic::default()
+            .with_topic(topic_name(topic))
+            .with_partitions(vec![wanted]);
+        let request = |_| FetchRequest::default().with_topics(vec![wanted.clone()]);
+        let what = || format!("reading {topic}-{partition} at {offset}");
+        self.retry(async |client| {
+            let leader = client.leader(topic, partition).await?;
+            let answer = client.ask_node(leader, 12, request).await?;
+            Error::check(answer.error_code, None, what)?;
+            let found = answer
+                .responses
+                .into_iter()
+                .flat_map(|topic| topic.partitions)
+                .next();
+            let found = found.ok_or_else(|| client.left_out(topic))?;
+            Error::check(found.error_code, None, what)?;
+            Ok(found.records.unwrap_or_default())
+        })
+        .await
+    }
+}

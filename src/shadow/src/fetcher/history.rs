@@ -1,0 +1,158 @@
+//! A source that does not go on where the copy ends: it has lost records in an election, or has deleted records that
+//! were not copied yet. The rules are those of Kafka's `AbstractFetcherThread`.
+
+use tailwater_broker::{Back, error_code};
+use tailwater_client::kafka_protocol::messages::fetch_response::PartitionData;
+use tailwater_client::kafka_protocol::messages::list_offsets_request::{
+    ListOffsetsPartition, ListOffsetsTopic,
+};
+use tailwater_client::kafka_protocol::messages::offset_for_leader_epoch_request::{
+    OffsetForLeaderPartition, OffsetForLeaderTopic,
+};
+use tailwater_client::kafka_protocol::messages::{
+    BrokerId, ListOffsetsRequest, OffsetForLeaderEpochRequest,
+};
+use tailwater_client::{Connection, Error};
+use tailwater_shards::Stream;
+
+use crate::follower::Ask;
+use crate::problem::Problem;
+use crate::session::topic_name;
+
+/// ListOffsets' timestamps for the two ends, and the version from which it checks the leader's epoch.
+const LATEST: i64 = -1;
+const EARLIEST: i64 = -2;
+const LIST_EPOCHS_FROM: i16 = 4;
+
+/// From this version on a consumer may ask where an epoch ends (KIP-320).
+const EPOCH_ENDS_FROM: i16 = 3;
+
+/// The outer error is the connection's, the inner one the partition's.
+type Asked<T> = Result<Result<T, Problem>, Error>;
+
+/// Whether the answer's records, if it has any, are to follow the copy's.
+pub(super) fn goes_on(ask: &Ask, answer: &PartitionData) -> bool {
+    // A new leader may have records that the old one had deleted. A copy without any can take them.
+    let is_empty = ask.follower.replica.log_start() == ask.position.offset;
+    let begins_late = is_empty && (0..ask.position.offset).contains(&answer.log_start_offset);
+    answer.error_code == error_code::NONE && answer.diverging_epoch.end_offset < 0 && !begins_late
+}
+
+/// What to do about an answer that does not go on.
+pub(super) async fn way_back(
+    connection: &mut Connection<Stream>,
+    ask: &Ask,
+    answer: &PartitionData,
+) -> Asked<Back> {
+    let (replica, parting) = (&ask.follower.replica, &answer.diverging_epoch);
+    match answer.error_code {
+        error_code::NONE if parting.end_offset >= 0 => {
+            Ok(Ok(replica.way_back(parting.epoch, parting.end_offset)))
+        }
+        error_code::NONE => Ok(Ok(Back::RestartAt(answer.log_start_offset))),
+        error_code::OFFSET_OUT_OF_RANGE => {
+            let start = list_offset(connection, ask, EARLIEST).await?;
+            let end = list_offset(connection, ask, LATEST).await?;
+            Ok(start.and_then(|start| match start > ask.position.offset {
+                true => Ok(Back::RestartAt(start)),
+                false => Ok(replica.way_back(ask.position.last_epoch, end?)),
+            }))
+        }
+        code => Ok(Err(Problem::of_code(code))),
+    }
+}
+
+/// Asks where the copy's last epoch ends at the source. None if the source has the copy's history, or cannot tell.
+pub(super) async fn compare(connection: &mut Connection<Stream>, ask: &Ask) -> Asked<Option<Back>> {
+    let Ask { follower, position } = ask;
+    let can_tell = connection
+        .version::<OffsetForLeaderEpochRequest>(EPOCH_ENDS_FROM)
+        .is_ok_and(|version| version == EPOCH_ENDS_FROM);
+    if position.last_epoch < 0 || !can_tell {
+        return Ok(Ok(None));
+    }
+    let partition = OffsetForLeaderPartition::default()
+        .with_partition(follower.index())
+        .with_current_leader_epoch(position.leader.epoch)
+        .with_leader_epoch(position.last_epoch);
+    let topic = OffsetForLeaderTopic::default()
+        .with_topic(topic_name(&follower.topic))
+        .with_partitions(vec![partition]);
+    let request = OffsetForLeaderEpochRequest::default()
+        .with_replica_id(BrokerId(-1))
+        .with_topics(vec![topic]);
+    let response = connection.call(EPOCH_ENDS_FROM, &request).await?;
+    Ok(
+        match response
+            .topics
+            .iter()
+            .flat_map(|topic| &topic.partitions)
+            .next()
+        {
+            Some(end) if end.error_code != error_code::NONE => {
+                Err(Problem::of_code(end.error_code))
+            }
+            Some(end) if end.end_offset >= 0 => {
+                let parts =
+                    end.leader_epoch < position.last_epoch || end.end_offset < position.offset;
+                Ok(parts.then(|| follower.replica.way_back(end.leader_epoch, end.end_offset)))
+            }
+            _ => Err(Problem::OtherHistory(position.offset)),
+        },
+    )
+}
+
+/// Gives up records, and tells operators if there were any.
+pub(super) async fn go_back(ask: &Ask, back: Back) -> Result<(), Problem> {
+    let Ask { follower, position } = ask;
+    let replica = &follower.replica;
+    let had_records = replica.log_start() < position.offset;
+    replica.go_back(back, position.leader.epoch).await?;
+    let (before, after) = (position.offset, replica.end());
+    if (after, replica.last_epoch()) == (before, position.last_epoch) {
+        return Err(Problem::OtherHistory(before));
+    }
+    if had_records {
+        let why = if after > before {
+            "deleted records that were not copied"
+        } else {
+            "taken records back"
+        };
+        tracing::warn!(topic = %follower.topic, partition = follower.index(), "shadow: the source has {why}: the copy ended at {before}, and goes on at {after}");
+    }
+    Ok(())
+}
+
+async fn list_offset(connection: &mut Connection<Stream>, ask: &Ask, timestamp: i64) -> Asked<i64> {
+    let version = connection.version::<ListOffsetsRequest>(7)?;
+    let epoch = if version >= LIST_EPOCHS_FROM {
+        ask.position.leader.epoch
+    } else {
+        -1
+    };
+    let partition = ListOffsetsPartition::default()
+        .with_partition_index(ask.follower.index())
+        .with_current_leader_epoch(epoch)
+        .with_timestamp(timestamp);
+    let topic = ListOffsetsTopic::default()
+        .with_name(topic_name(&ask.follower.topic))
+        .with_partitions(vec![partition]);
+    let request = ListOffsetsRequest::default()
+        .with_replica_id(BrokerId(-1))
+        .with_topics(vec![topic]);
+    let response = connection.call(version, &request).await?;
+    Ok(
+        match response
+            .topics
+            .iter()
+            .flat_map(|topic| &topic.partitions)
+            .next()
+        {
+            Some(found) if found.error_code != error_code::NONE => {
+                Err(Problem::of_code(found.error_code))
+            }
+            Some(found) if found.offset >= 0 => Ok(found.offset),
+            _ => Err(Problem::OtherHistory(ask.position.offset)),
+        },
+    )
+}

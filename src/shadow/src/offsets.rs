@@ -1,0 +1,365 @@
+//! Committed offsets of the source's groups, kept in step by one task on shard 0.
+//!
+//! An offset is never put beyond what is copied. It moves a group here forward, and back only when the source's
+//! group has gone back. A group that has members here is left alone. After a promotion offsets still move forward,
+//! up to where the copying ended, for as long as this process lives: a group may leave the source last.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use tailwater_broker::Broker;
+use tailwater_broker::metadata::{Phase, Topic, TopicTarget};
+use tailwater_broker::offsets::{Isolation, OffsetQuery};
+use tailwater_client::{Client, Commit, OnShard};
+use tailwater_group::{
+    CommitOffsets, FetchOffsets, GroupError, OffsetToCommit, Reply, Request, TopicRef,
+    WantedOffsets,
+};
+use tailwater_shards::{now, sleep};
+use uuid::Uuid;
+
+use crate::board::{GroupFindings, TICK};
+use crate::problem::Problem;
+use crate::{Pattern, Shadow};
+
+/// ListOffsets' timestamp for the high watermark.
+const LATEST: i64 = -1;
+
+/// A topic's name and a partition's index.
+type Partition = (Arc<str>, i32);
+
+/// How far a partition is copied.
+#[derive(Debug, Clone, Copy)]
+struct Copied {
+    end: i64,
+    is_promoted: bool,
+}
+
+/// A group's offset in a partition: the source's, and as far as it was copied.
+#[derive(Debug, Clone, Copy)]
+struct Seen {
+    there: i64,
+    copied: i64,
+}
+
+impl Seen {
+    /// Whether to commit it, after what the pass `before` saw, for a group that has `here`.
+    fn is_due(self, before: Option<Seen>, here: Option<i64>, is_promoted: bool) -> bool {
+        let is_ahead = here.is_none_or(|here| self.copied > here);
+        match is_promoted {
+            true => is_ahead && before.is_none_or(|before| self.copied > before.copied),
+            false => is_ahead || before.is_some_and(|before| self.there < before.there),
+        }
+    }
+}
+
+struct Offsets {
+    shadow: Arc<Shadow>,
+    broker: Broker,
+    /// The topics that have followed in this process's life.
+    topics: BTreeSet<Uuid>,
+    /// By group; as many as the source has.
+    seen: BTreeMap<String, BTreeMap<Partition, Seen>>,
+}
+
+/// Runs until the shard stops, if any groups are wanted.
+pub(crate) async fn run(shadow: Arc<Shadow>, broker: Broker) {
+    let Some(groups) = shadow.config.groups.clone() else {
+        return;
+    };
+    let mut offsets = Offsets {
+        shadow,
+        broker,
+        topics: BTreeSet::new(),
+        seen: BTreeMap::new(),
+    };
+    let (mut client, mut due, mut passed) = (None, now(), (0, BTreeSet::new()));
+    loop {
+        let topics = offsets.topics();
+        let promoted = topics
+            .iter()
+            .filter(|topic| topic.shadow().is_none())
+            .map(|topic| topic.id);
+        let state = (topics.len(), promoted.collect());
+        if !topics.is_empty() && (now() >= due || state != passed) {
+            let problem = Box::pin(offsets.pass(&mut client, &groups, &topics))
+                .await
+                .err();
+            offsets.publish(problem, &state.1);
+            (due, passed) = (now() + offsets.shadow.config.refresh, state);
+        }
+        sleep(TICK).await;
+    }
+}
+
+impl Offsets {
+    /// The topics whose offsets are kept in step now.
+    fn topics(&mut self) -> Vec<Arc<Topic>> {
+        let (image, routes) = (self.broker.image(), self.shadow.board.routes.load());
+        self.topics.extend(
+            image
+                .topics()
+                .filter(|topic| topic.shadow().is_some())
+                .map(|topic| topic.id),
+        );
+        self.topics.retain(|id| image.topic_by_id(*id).is_some());
+        let routed = self
+            .topics
+            .iter()
+            .filter(|id| routes.topics.contains_key(id));
+        routed
+            .filter_map(|id| image.topic_by_id(*id).cloned())
+            .collect()
+    }
+
+    fn publish(&self, problem: Option<Problem>, promoted: &BTreeSet<Uuid>) {
+        let told = &self.shadow.board.groups;
+        let problem = problem.map(|problem| problem.to_string());
+        if let Some(news) = &problem
+            && told.load().problem != problem
+        {
+            tracing::warn!("shadow: {news}");
+        }
+        let settled = if problem.is_none() {
+            promoted.clone()
+        } else {
+            BTreeSet::new()
+        };
+        told.store(GroupFindings {
+            count: self.seen.len(),
+            problem,
+            settled,
+        });
+    }
+
+    /// Goes over all groups, whatever becomes of each. The first problem.
+    async fn pass(
+        &mut self,
+        kept: &mut Option<Client<OnShard>>,
+        groups: &Pattern,
+        topics: &[Arc<Topic>],
+    ) -> Result<(), Problem> {
+        let client = self.shadow.config.client(kept).await?;
+        let listed = client
+            .list_groups()
+            .await?
+            .into_iter()
+            .filter(|listed| listed.kind != "share");
+        let names: BTreeSet<String> = listed
+            .map(|listed| listed.group)
+            .filter(|name| groups.matches(name))
+            .collect();
+        self.seen.retain(|name, _| names.contains(name));
+        let (copied, mut outcome) = (self.copied(topics).await, Ok(()));
+        for group in names {
+            let taken = match client.commits(&group).await {
+                Ok(commits) => self.take(&group, commits, &copied).await,
+                Err(error) => Err(error.into()),
+            };
+            outcome = outcome.and(taken);
+        }
+        outcome
+    }
+
+    async fn copied(&self, topics: &[Arc<Topic>]) -> BTreeMap<Partition, Copied> {
+        let mut all = BTreeMap::new();
+        for topic in topics {
+            let (ends, is_promoted): (Vec<_>, _) =
+                match topic.origin.as_ref().map(|origin| &origin.phase) {
+                    Some(Phase::Promoted { handovers, .. }) => {
+                        (handovers.iter().map(|at| Some(at.offset)).collect(), true)
+                    }
+                    _ => (self.high_watermarks(topic).await, false),
+                };
+            for (index, end) in (0..).zip(ends) {
+                all.extend(end.map(|end| {
+                    (
+                        (Arc::clone(&topic.name), index),
+                        Copied { end, is_promoted },
+                    )
+                }));
+            }
+        }
+        all
+    }
+
+    /// None of a partition that does not tell now, and none at all if producers may have written here by now.
+    async fn high_watermarks(&self, topic: &Topic) -> Vec<Option<i64>> {
+        let query = |partition| OffsetQuery {
+            topic: TopicTarget::Known(topic.id),
+            partition,
+            current_leader_epoch: -1,
+            timestamp: LATEST,
+        };
+        let queries = (0..topic.partitions).map(query).collect();
+        let found = self
+            .broker
+            .list_offsets(Isolation::ReadUncommitted, queries)
+            .await;
+        let follows = self
+            .broker
+            .image()
+            .topic_by_id(topic.id)
+            .is_some_and(|topic| topic.followed().is_some());
+        found
+            .into_iter()
+            .map(|found| Some(found.ok().filter(|_| follows)?.offset))
+            .collect()
+    }
+
+    async fn take(
+        &mut self,
+        group: &str,
+        mut commits: BTreeMap<Partition, Commit>,
+        copied: &BTreeMap<Partition, Copied>,
+    ) -> Result<(), Problem> {
+        commits.retain(|partition, _| copied.contains_key(partition));
+        if commits.is_empty() {
+            return Ok(());
+        }
+        self.broker.ensure_group_coordinators().await?;
+        let failed = |error| Problem::Group {
+            group: group.to_owned(),
+            error,
+        };
+        let here = self.committed_here(group).await.map_err(failed)?;
+        let (mut all, mut due) = (BTreeMap::new(), Vec::new());
+        for (partition, commit) in commits {
+            let Copied { end, is_promoted } = copied[&partition];
+            let seen = Seen {
+                there: commit.offset,
+                copied: commit.offset.min(end),
+            };
+            let before = self
+                .seen
+                .get(group)
+                .and_then(|before| before.get(&partition));
+            if seen.is_due(before.copied(), here.get(&partition).copied(), is_promoted) {
+                due.push(OffsetToCommit {
+                    topic: TopicRef::Name(Arc::clone(&partition.0)),
+                    partition: partition.1,
+                    offset: seen.copied,
+                    // A client waits for the epoch that it finds with its offset.
+                    leader_epoch: if seen.there <= end
+                        && self.knows(&partition, commit.leader_epoch)
+                    {
+                        commit.leader_epoch
+                    } else {
+                        -1
+                    },
+                    metadata: commit.metadata,
+                });
+            }
+            all.insert(partition, seen);
+        }
+        match self.commit_here(group, due).await {
+            // Members here have taken over.
+            Ok(()) | Err(GroupError::UnknownMemberId) => {}
+            Err(error) => return Err(failed(error)),
+        }
+        self.seen.insert(group.to_owned(), all);
+        Ok(())
+    }
+
+    /// Whether the partition has come to that epoch of the source.
+    fn knows(&self, (topic, index): &Partition, epoch: i32) -> bool {
+        let image = self.broker.image();
+        let origin = image.topic(topic).and_then(|topic| topic.origin.as_ref());
+        origin.is_some_and(|origin| epoch <= origin.epoch(*index))
+    }
+
+    /// Asks the coordinator here, and waits for `refresh` at most until it has loaded.
+    async fn ask(&self, group: &str, request: Request) -> Result<Reply, GroupError> {
+        let due = now() + self.shadow.config.refresh;
+        loop {
+            let mut answers = self
+                .broker
+                .ask_groups(vec![(group.into(), request.clone())])
+                .await;
+            match answers.pop().expect("each request has its answer") {
+                Err(GroupError::CoordinatorLoadInProgress) if now() < due => sleep(TICK).await,
+                answer => return answer,
+            }
+        }
+    }
+
+    async fn committed_here(&self, group: &str) -> Result<BTreeMap<Partition, i64>, GroupError> {
+        let all = FetchOffsets {
+            group: group.into(),
+            member: None,
+            member_epoch: -1,
+            wanted: WantedOffsets::All,
+            require_stable: false,
+        };
+        let Reply::Fetched(fetched) = self.ask(group, Request::Fetch(all)).await? else {
+            unreachable!("the reply belongs to the request")
+        };
+        let mut here = BTreeMap::new();
+        for (topic, offsets) in fetched?.topics {
+            let TopicRef::Name(name) = topic else {
+                continue;
+            };
+            here.extend(
+                offsets
+                    .iter()
+                    .map(|of| ((Arc::clone(&name), of.partition), of.offset)),
+            );
+        }
+        Ok(here)
+    }
+
+    async fn commit_here(
+        &self,
+        group: &str,
+        offsets: Vec<OffsetToCommit>,
+    ) -> Result<(), GroupError> {
+        if offsets.is_empty() {
+            return Ok(());
+        }
+        let commit = CommitOffsets {
+            group: group.into(),
+            generation_or_epoch: -1,
+            member: "".into(),
+            instance: None,
+            retention_ms: None,
+            knows_epochs: true,
+            transaction: None,
+            offsets,
+        };
+        let Reply::Committed(outcomes) = self.ask(group, Request::Commit(commit)).await? else {
+            unreachable!("the reply belongs to the request")
+        };
+        outcomes.into_iter().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(offset: i64) -> Seen {
+        Seen {
+            there: offset,
+            copied: offset,
+        }
+    }
+
+    #[test]
+    fn a_group_goes_back_here_only_when_it_has_at_the_source() {
+        assert!(at(5).is_due(None, None, false));
+        assert!(at(5).is_due(Some(at(5)), Some(3), false));
+        assert!(!at(5).is_due(None, Some(9), false));
+        assert!(!at(6).is_due(Some(at(5)), Some(9), false));
+        assert!(at(2).is_due(Some(at(5)), Some(5), false));
+    }
+
+    #[test]
+    fn after_a_promotion_only_new_progress_at_the_source_moves_a_group() {
+        assert!(at(6).is_due(Some(at(5)), Some(5), true));
+        assert!(!at(2).is_due(Some(at(5)), Some(5), true));
+        assert!(
+            !at(5).is_due(Some(at(5)), Some(0), true),
+            "it was reset here"
+        );
+    }
+}

@@ -1,0 +1,46 @@
+//! `--rate`: one allowance for all shards, as the time at which what has been fetched is paid for (GCRA).
+
+use std::num::NonZeroU64;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use tailwater_shards::{Instant, now, sleep_until};
+
+/// What is left unused counts for so long, and one fetch asks for as much as this time allows.
+const BURST: Duration = Duration::from_millis(100);
+
+#[derive(Debug)]
+pub(crate) struct Pace {
+    bytes_per_s: Option<NonZeroU64>,
+    paid_at_ns: AtomicU64,
+}
+
+impl Pace {
+    pub(crate) fn new(bytes_per_s: Option<NonZeroU64>) -> Self {
+        Self {
+            bytes_per_s,
+            paid_at_ns: AtomicU64::new(0),
+        }
+    }
+
+    /// The most that one fetch should ask for.
+    pub(crate) fn fetch_bytes_max(&self) -> u64 {
+        self.bytes_per_s.map_or(u64::MAX, |rate| {
+            (rate.get() as f64 * BURST.as_secs_f64()) as u64
+        })
+    }
+
+    /// Waits until so many more bytes are within the rate.
+    pub(crate) async fn pay(&self, bytes: usize) {
+        let Some(rate) = self.bytes_per_s.filter(|_| bytes > 0) else {
+            return;
+        };
+        let cost_ns = bytes as u64 * 1_000_000_000 / rate;
+        self.paid_at_ns.fetch_max(
+            now().as_nanos().saturating_sub(BURST.as_nanos() as u64),
+            Ordering::Relaxed,
+        );
+        let before = self.paid_at_ns.fetch_add(cost_ns, Ordering::Relaxed);
+        sleep_until(Instant::from_nanos(before + cost_ns)).await;
+    }
+}

@@ -1,0 +1,122 @@
+//! One shard's part of a shadow: a follower for each partition that it owns, and a fetcher for each source broker
+//! that leads one of them.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use tailwater_broker::Broker;
+use tailwater_shards::{ShardId, Task, shard, sleep, spawn};
+use tailwater_storage::TopicPartition;
+
+use crate::board::{Progress, Routes, TICK};
+use crate::follower::{Follower, Leader};
+use crate::{Shadow, fetcher};
+
+/// One fetch asks for no more, nor for less.
+const FETCH_BYTES_MAX: u64 = 8 << 20;
+const FETCH_BYTES_MIN: u64 = 16 << 10;
+
+/// What the fetchers of a shard share.
+pub(crate) struct ShardShadow {
+    pub(crate) shadow: Arc<Shadow>,
+    pub(crate) broker: Broker,
+    /// By the ids of the source's brokers, in the order of topics and partitions.
+    led_by: RefCell<BTreeMap<i32, Vec<Rc<Follower>>>>,
+}
+
+type Followers = BTreeMap<TopicPartition, Rc<Follower>>;
+
+/// Runs until the shard stops.
+pub(crate) async fn run(shadow: Arc<Shadow>, broker: Broker) {
+    let own = Rc::new(ShardShadow {
+        shadow,
+        broker,
+        led_by: RefCell::default(),
+    });
+    let (mut routes, mut followers) = (Arc::default(), Followers::new());
+    // A fetcher ends by itself when its broker leads nothing: it may be in the middle of a truncation.
+    let mut fetchers: BTreeMap<i32, Task<()>> = BTreeMap::new();
+    loop {
+        let latest = own.shadow.board.routes.load();
+        if !Arc::ptr_eq(&routes, &latest) {
+            routes = latest;
+            own.route(&routes, &mut followers);
+        }
+        fetchers.retain(|_, task| !task.is_finished());
+        for node in own.led_by.borrow().keys() {
+            fetchers
+                .entry(*node)
+                .or_insert_with(|| spawn("shadow-fetcher", fetcher::run(Rc::clone(&own), *node)));
+        }
+        own.publish(&followers);
+        sleep(TICK).await;
+    }
+}
+
+impl ShardShadow {
+    /// None if that broker leads no partition of this shard.
+    pub(crate) fn led_by(&self, node: i32) -> Option<Vec<Rc<Follower>>> {
+        self.led_by.borrow().get(&node).cloned()
+    }
+
+    /// A fetcher's part of the shard's memory and of the rate. A source sends a larger batch all the same.
+    pub(crate) fn fetch_bytes_max(&self) -> i32 {
+        let part = self.shadow.shard_bytes_max / self.led_by.borrow().len().max(1) as u64;
+        part.min(self.shadow.pace.fetch_bytes_max())
+            .clamp(FETCH_BYTES_MIN, FETCH_BYTES_MAX) as i32
+    }
+
+    fn route(&self, routes: &Routes, followers: &mut Followers) {
+        // A follower stays as long as its partition follows, so that there are never two of one.
+        followers.retain(|tp, _| self.broker.replica(*tp).is_some());
+        let mut leaders = BTreeMap::new();
+        for (id, topic) in &routes.topics {
+            for partition in &topic.partitions {
+                let tp = TopicPartition::new(*id, partition.index);
+                let Some(replica) = self.broker.replica(tp) else {
+                    continue;
+                };
+                followers
+                    .entry(tp)
+                    .or_insert_with(|| Rc::new(Follower::new(replica, topic)));
+                leaders.extend(partition.leader.map(|node| {
+                    (
+                        tp,
+                        Leader {
+                            node,
+                            epoch: partition.leader_epoch,
+                        },
+                    )
+                }));
+            }
+        }
+        let mut led_by = self.led_by.borrow_mut();
+        led_by.clear();
+        for (tp, follower) in followers {
+            follower.route(leaders.get(tp).copied());
+            if let Some(leader) = leaders.get(tp) {
+                led_by
+                    .entry(leader.node)
+                    .or_default()
+                    .push(Rc::clone(follower));
+            }
+        }
+    }
+
+    fn publish(&self, followers: &Followers) {
+        let mut topics: BTreeMap<_, Progress> = BTreeMap::new();
+        for (tp, follower) in followers {
+            topics
+                .entry(tp.topic)
+                .or_default()
+                .add(&follower.progress());
+        }
+        let board = &self.shadow.board;
+        board.progress[usize::from(shard().0)].store(topics);
+        if shard() == ShardId(0) {
+            board.image.store(Some(self.broker.image()));
+        }
+    }
+}

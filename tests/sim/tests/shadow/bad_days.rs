@@ -1,0 +1,250 @@
+//! One bad day at a time: each is named to operators, and none loses or alters a record.
+
+use std::num::NonZeroU64;
+
+use tailwater_client::{ConfigChange, Error, NewTopic, Producer, ProducerConfig, Record};
+use tailwater_record::{BatchBuilder, NewRecord};
+use tailwater_shadow::TopicState;
+use tailwater_shards::sim::{CutKind, CutMoment};
+
+use crate::lab::{Lab, committed, connect};
+use crate::source::{Source, TOPIC};
+
+/// A shadow that has copied three records.
+fn caught_up() -> Lab {
+    let mut lab = Lab::new(1);
+    lab.change(|source| source.partitions[0].produce(3, 8, None));
+    lab.restart();
+    lab.catch_up().unwrap();
+    lab
+}
+
+/// It says so, and serves the three records.
+fn assert_stalled(lab: &mut Lab, says: &str) {
+    lab.wait(10);
+    let problem = lab.status().problem.unwrap();
+    assert!(problem.contains(says), "{problem}");
+    assert_eq!(lab.sim.run(committed(0, 0)).unwrap(), [0, 1, 2]);
+}
+
+async fn produce() -> Result<(), Error> {
+    let mut producer = Producer::new(connect().await?, ProducerConfig::default());
+    producer
+        .send(&TOPIC.into(), Some(0), &Record::default())
+        .await?;
+    producer.flush().await.map(drop)
+}
+
+#[test]
+fn a_topic_that_only_seems_deleted_stays_and_a_deleted_one_goes() {
+    let mut lab = caught_up();
+    let mut seems_deleted = |change: fn(&mut Source), says| {
+        lab.change(change);
+        assert_stalled(&mut lab, says);
+        lab.change(|source| {
+            (source.denies, source.is_stale, source.cluster) = (false, false, "first")
+        });
+    };
+    seems_deleted(|source| source.denies = true, "the right READ");
+    seems_deleted(|source| source.is_stale = true, "do not agree");
+    seems_deleted(
+        |source| (source.cluster, source.partitions) = ("second", Vec::new()),
+        "cluster second",
+    );
+    lab.wait(10);
+    assert_eq!(lab.status().state, TopicState::Refused);
+}
+
+#[test]
+fn a_source_that_is_away_for_a_day_is_asked_seldom_and_followed_again() {
+    let mut lab = caught_up();
+    lab.config.cpus = vec![0];
+    lab.config.shadow.as_mut().unwrap().refresh *= 30;
+    lab.restart();
+    lab.catch_up().unwrap();
+    lab.change(|source| source.is_down = true);
+    lab.wait(86_400);
+    assert_stalled(&mut lab, "127.0.0.1:7000");
+    assert!(lab.status().behind_ms.unwrap() > 86_400_000);
+    assert!(lab.source.borrow().connections < 86_400 / 2);
+    lab.change(|source| {
+        source.is_down = false;
+        source.partitions[0].produce(1, 8, None);
+    });
+    lab.catch_up().unwrap();
+}
+
+#[test]
+fn a_batch_larger_than_a_wal_file_waits_for_a_larger_one() {
+    let mut lab = caught_up();
+    lab.change(|source| source.partitions[0].produce(1, 1_300_000, None));
+    assert_stalled(&mut lab, "--wal-size");
+    lab.config.wal_bytes *= 2;
+    lab.restart();
+    lab.catch_up().unwrap();
+}
+
+#[test]
+fn damaged_batches_and_old_formats_are_refused_by_name() {
+    let mut lab = caught_up();
+    lab.change(|source| {
+        source.damages = u32::MAX;
+        source.partitions[0].produce(1, 8, None);
+    });
+    assert_stalled(&mut lab, "asked for again");
+    lab.change(|source| {
+        let batch = &mut source.partitions[0].batches[1].1;
+        *batch = [&batch[..16], &[1], &batch[17..]].concat().into();
+        source.damages = 0;
+    });
+    assert_stalled(&mut lab, "message format v1");
+}
+
+#[test]
+fn a_full_disk_stops_the_copying_until_there_is_room() {
+    let mut lab = caught_up();
+    lab.sim
+        .faults()
+        .disk_bytes(lab.sim.disk_used_bytes() + 100_000);
+    lab.wait(2);
+    lab.change(|source| source.partitions[0].produce(1, 8, None));
+    assert_stalled(&mut lab, "free space");
+    lab.sim.faults().disk_bytes(1 << 30);
+    lab.catch_up().unwrap();
+}
+
+#[test]
+fn a_topic_of_the_same_name_is_left_as_it_is() {
+    let mut lab = Lab::new(1);
+    let shadow = lab.config.shadow.take();
+    lab.restart();
+    lab.wait(1);
+    lab.sim
+        .run(async {
+            connect()
+                .await?
+                .create_topic(
+                    &NewTopic {
+                        name: TOPIC.to_owned(),
+                        ..NewTopic::default()
+                    },
+                    false,
+                )
+                .await
+        })
+        .unwrap();
+    (0..3).for_each(|_| lab.sim.run(produce()).unwrap());
+    lab.config.shadow = shadow;
+    lab.restart();
+    assert_stalled(&mut lab, "here already");
+    lab.sim
+        .run(async { connect().await?.delete_topic(TOPIC).await })
+        .unwrap();
+    lab.catch_up().unwrap();
+}
+
+#[test]
+fn it_keeps_to_its_rate_and_rests_when_it_is_throttled() {
+    let mut lab = Lab::new(1);
+    lab.change(|source| {
+        (0..400).for_each(|count| source.partitions[count % 2].produce(1, 5_000, None))
+    });
+    lab.config.shadow.as_mut().unwrap().bytes_per_s = NonZeroU64::new(50_000);
+    lab.restart();
+    lab.wait(20);
+    let status = lab.status();
+    assert!(
+        (190..260).contains(&status.behind_records.unwrap()) && status.behind_ms.unwrap() > 19_000,
+        "{status:?}"
+    );
+    lab.change(|source| (source.throttle_ms, source.fetches) = (5_000, 0));
+    lab.wait(20);
+    assert!((4..=10).contains(&lab.source.borrow().fetches));
+}
+
+#[test]
+fn no_client_changes_a_shadow_also_when_nothing_is_copied() {
+    let mut lab = caught_up();
+    lab.config.shadow = None;
+    lab.restart();
+    assert_stalled(&mut lab, "--topics");
+    let refusals = lab.sim.run(async {
+        let mut client = connect().await.unwrap();
+        let change = [ConfigChange::Set("retention.ms".to_owned(), "1".to_owned())];
+        assert!(client.trim(TOPIC, 0, 1).await.is_err());
+        [
+            produce().await,
+            client.add_partitions(TOPIC, 9, false).await,
+            client.alter_configs(TOPIC, &change, false).await,
+        ]
+    });
+    for refusal in refusals {
+        assert!(
+            refusal
+                .unwrap_err()
+                .to_string()
+                .contains("a shadow of the cluster at 127.0.0.1:7000")
+        );
+    }
+    lab.promote().unwrap();
+    lab.sim.run(produce()).unwrap();
+}
+
+#[test]
+fn a_promotion_in_a_transaction_ends_the_same_wherever_the_power_fails() {
+    for nth in 1.. {
+        let mut lab = caught_up();
+        lab.change(|source| {
+            let of = &mut source.partitions[0];
+            of.elect(0);
+            of.produce(2, 8, Some(7));
+            // The first producers of the shadow's first two starts have these ids, too.
+            for generation in [1, 2] {
+                let record = NewRecord {
+                    timestamp: 1,
+                    key: None,
+                    value: None,
+                    headers: &[],
+                };
+                of.push(
+                    &BatchBuilder::new()
+                        .producer(generation << 40, 0, 0)
+                        .record(record)
+                        .build(),
+                );
+            }
+        });
+        lab.catch_up().unwrap();
+        lab.sim
+            .cut_at_io(nth, CutMoment::Completed, CutKind::PowerCut);
+        let was_answered = lab.promote().is_ok() && lab.is_running();
+        lab.sim.cut_no_more();
+        if !was_answered {
+            lab.restart();
+            lab.wait(1);
+            lab.promote().unwrap();
+        }
+        lab.sim.run(produce()).unwrap();
+        // Nothing that the source does reaches it any more.
+        lab.change(|source| source.partitions[0].elect(3));
+        lab.wait(3);
+        lab.change(|source| source.partitions.clear());
+        lab.wait(3);
+        assert_eq!(lab.sim.run(committed(0, 0)).unwrap(), [0, 1, 2, 5, 6, 8]);
+        assert_eq!(lab.status().promoted_at[0].0, 7);
+        if was_answered {
+            let topic = lab
+                .sim
+                .run(async { connect().await?.topic(TOPIC).await })
+                .unwrap();
+            assert_eq!(
+                (
+                    topic.partitions[0].leader_epoch,
+                    topic.partitions[1].leader_epoch
+                ),
+                (2, 1)
+            );
+            return assert!(nth > 5, "a promotion has more steps");
+        }
+    }
+}

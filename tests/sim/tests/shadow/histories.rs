@@ -1,0 +1,94 @@
+//! Random histories. Whenever the source rests the shadow comes to be the same: batch for batch, in its epochs and
+//! log starts, and to a reader of committed records. It never asks again for what it had asked on from.
+
+use std::time::Duration;
+
+use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::random_uuid;
+use tailwater_shards::sim::{CutKind, CutMoment};
+use uuid::Uuid;
+
+use crate::lab::Lab;
+use crate::model::{Partition, below};
+use crate::source::Source;
+
+fn step(source: &mut Source) {
+    let index = below(source.partitions.len());
+    let of = &mut source.partitions[index];
+    match below(200) {
+        0..70 => of.produce(1 + below(4), below(600), None),
+        70..120 => of.produce(1 + below(4), below(600), Some(below(3) as i64)),
+        120..165 => of.end_transaction(below(3) as i64, below(2) == 0),
+        165..169 => {
+            of.end += below(5) as i64;
+            of.produce(1, 8, None);
+        }
+        169..175 => of.elect(0),
+        175..183 => of.elect(1 + below(12)),
+        183..187 => of.start += below((of.last_stable_offset() - of.start) as usize + 1) as i64,
+        187..191 => source.damages += 1,
+        191..198 => source.is_down = below(4) == 0,
+        198 => source.partitions.push(Partition::default()),
+        // Fetches by name cannot tell a topic from the one before it.
+        _ if source.is_old => {}
+        _ => {
+            (source.topic_id, source.partitions) =
+                (Uuid::from_bytes(random_uuid()), vec![Partition::default()])
+        }
+    }
+}
+
+fn history(seed: u64) -> Result<(), String> {
+    let mut lab = Lab::new(seed);
+    lab.source.borrow_mut().is_old = seed % 4 == 3;
+    for _ in 0..4 {
+        let [nth, moment, kind, shards] = lab.sim.run(async { [500, 2, 2, 3].map(below) });
+        let moment = [CutMoment::Submitted, CutMoment::Completed][moment];
+        lab.sim.cut_at_io(
+            1 + nth as u64,
+            moment,
+            [CutKind::Kill, CutKind::PowerCut][kind],
+        );
+        lab.config.cpus = (0..=shards).collect();
+        for _ in 0..80 {
+            if !lab.is_running() {
+                lab.restart();
+            }
+            lab.change(step);
+            lab.sim.run_for(Duration::from_millis(60));
+        }
+        lab.sim.cut_no_more();
+        if !lab.is_running() {
+            lab.restart();
+        }
+        lab.change(|source| (source.is_down, source.damages) = (false, 0));
+        lab.catch_up()
+            .map_err(|why| format!("seed {seed}: {why}: {:?}", lab.status()))?;
+    }
+    Ok(())
+}
+
+/// Others with `SHADOW_SEEDS=FROM..TO`.
+#[test]
+fn a_shadow_comes_to_be_what_its_source_is() {
+    let seeds = std::env::var("SHADOW_SEEDS").unwrap_or_else(|_| "0..40".to_owned());
+    let (from, to) = seeds.split_once("..").unwrap();
+    (from.parse().unwrap()..to.parse().unwrap())
+        .try_for_each(history)
+        .unwrap();
+}
+
+#[test]
+fn each_planted_bug_is_caught() {
+    for bug in [
+        Planted::ProducersNotCutBack,
+        Planted::DivergenceIgnored,
+        Planted::DamagedBatchCopied,
+    ] {
+        planted::set(Some(bug));
+        let fails = |seed: &u64| !matches!(std::panic::catch_unwind(|| history(*seed)), Ok(Ok(())));
+        let seed = (0..100).find(fails);
+        planted::set(None);
+        history(seed.unwrap_or_else(|| panic!("{bug:?} is not caught"))).unwrap();
+    }
+}
