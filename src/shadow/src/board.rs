@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use tailwater_broker::metadata::MetadataImage;
 use tailwater_client::{Address, Topic};
+use tailwater_shards::Instant;
 use uuid::Uuid;
 
 use crate::problem::Problem;
@@ -59,6 +60,8 @@ impl Board {
 /// Where the source has what is copied.
 #[derive(Debug, Default)]
 pub(crate) struct Routes {
+    /// Every partition that the source had then is here.
+    pub(crate) complete_at: Option<Instant>,
     pub(crate) brokers: BTreeMap<i32, Address>,
     /// The source's topics, by the ids that their copies have here, promoted ones too.
     pub(crate) topics: BTreeMap<Uuid, Arc<Topic>>,

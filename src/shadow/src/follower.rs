@@ -71,6 +71,8 @@ struct State {
     heard: Option<(SourceEnds, Instant)>,
     /// The largest timestamp of the last batch that was copied.
     newest_ms: Option<i64>,
+    /// When it last had all that the source had, in Unix ms. None while it is copied from the start.
+    caught_up_ms: Option<i64>,
     /// The source has sent the same gap twice: its topic was compacted once, or does not say that it is.
     has_gaps: bool,
     /// The leader that has said that it has this copy's history, of a source whose fetches do not say so.
@@ -109,11 +111,15 @@ impl Ask {
 
 impl Follower {
     pub(crate) fn new(replica: Replica, topic: &Topic) -> Self {
+        let state = State {
+            caught_up_ms: replica.appended_ms(),
+            ..State::default()
+        };
         Self {
             replica,
             topic: Arc::clone(&topic.name),
             source_id: topic.id,
-            state: RefCell::default(),
+            state: RefCell::new(state),
         }
     }
 
@@ -166,8 +172,24 @@ impl Follower {
 
     /// The source has answered a fetch that was sent then: with these ends, or that they are as before.
     pub(crate) fn hear(&self, ends: Option<SourceEnds>, asked_at: Instant) {
-        let heard = &mut self.state.borrow_mut().heard;
-        *heard = ends.or(heard.map(|(ends, _)| ends)).zip(Some(asked_at));
+        let mut state = self.state.borrow_mut();
+        let ends = ends.or(state.heard.map(|(ends, _)| ends));
+        state.heard = ends.zip(Some(asked_at));
+        if ends.is_some_and(|ends| ends.high_watermark <= self.replica.end()) {
+            state.caught_up_ms = Some(wall_clock_ms());
+        }
+    }
+
+    /// Whether it has records, and has been behind for so long that a source which compacts may have removed
+    /// tombstones and ends of transactions that it has not seen.
+    pub(crate) fn may_miss_tombstones(&self) -> bool {
+        let mut state = self.state.borrow_mut();
+        if self.replica.log_start() == self.replica.end() {
+            state.caught_up_ms = None;
+        }
+        state
+            .caught_up_ms
+            .is_some_and(|at| wall_clock_ms() - at > self.replica.delete_retention_ms())
     }
 
     pub(crate) fn note_newest(&self, timestamp: i64) {
@@ -218,7 +240,7 @@ impl Follower {
         if let Some((source, asked_at)) = state.heard {
             let silent = asked_at.elapsed();
             progress.known = 1;
-            progress.source_end = source.high_watermark;
+            progress.source_end = source.high_watermark.max(end);
             progress.behind_records = source.high_watermark.saturating_sub(end).max(0);
             progress.silent_ms = silent.as_millis() as u64;
             let newest_ms = state.newest_ms.filter(|_| progress.behind_records > 0);

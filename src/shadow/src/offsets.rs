@@ -1,7 +1,8 @@
 //! Committed offsets of the source's groups, kept in step by one task on shard 0.
 //!
 //! An offset is never put beyond what is copied. It moves a group here forward, and back only when the source's
-//! group has gone back. A group that has members here is left alone. After a promotion offsets still move forward,
+//! group has gone back. A group that has members here is left alone, and is named if it is behind.
+//! After a promotion offsets still move forward,
 //! up to where the copying ended, for as long as this process lives: a group may leave the source last.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,12 +45,20 @@ struct Seen {
 
 impl Seen {
     /// Whether to commit it, after what the pass `before` saw, for a group that has `here`.
-    fn is_due(self, before: Option<Seen>, here: Option<i64>, is_promoted: bool) -> bool {
+    fn is_due(
+        self,
+        before: Option<Seen>,
+        here: Option<i64>,
+        copied: Copied,
+        had_members: bool,
+    ) -> bool {
         let is_ahead = here.is_none_or(|here| self.copied > here);
-        match is_promoted {
-            true => is_ahead && before.is_none_or(|before| self.copied > before.copied),
-            false => is_ahead || before.is_some_and(|before| self.there < before.there),
+        if copied.is_promoted {
+            return is_ahead && before.is_none_or(|before| self.copied > before.copied);
         }
+        // Nobody knows what the source did before the first look: only members here explain an offset beyond its.
+        let went_back = before.map_or(!had_members, |before| self.there < before.there);
+        is_ahead || (went_back && here != Some(self.copied))
     }
 }
 
@@ -224,8 +233,9 @@ impl Offsets {
         };
         let here = self.committed_here(group).await.map_err(failed)?;
         let (mut all, mut due) = (BTreeMap::new(), Vec::new());
+        let had_members = self.had_members(group).await.map_err(failed)?;
         for (partition, commit) in commits {
-            let Copied { end, is_promoted } = copied[&partition];
+            let copied @ Copied { end, .. } = copied[&partition];
             let seen = Seen {
                 there: commit.offset,
                 copied: commit.offset.min(end),
@@ -234,7 +244,12 @@ impl Offsets {
                 .seen
                 .get(group)
                 .and_then(|before| before.get(&partition));
-            if seen.is_due(before.copied(), here.get(&partition).copied(), is_promoted) {
+            if seen.is_due(
+                before.copied(),
+                here.get(&partition).copied(),
+                copied,
+                had_members,
+            ) {
                 due.push(OffsetToCommit {
                     topic: TopicRef::Name(Arc::clone(&partition.0)),
                     partition: partition.1,
@@ -253,11 +268,17 @@ impl Offsets {
             all.insert(partition, seen);
         }
         match self.commit_here(group, due).await {
-            // Members here have taken over.
-            Ok(()) | Err(GroupError::UnknownMemberId) => {}
+            Ok(()) => {}
+            Err(GroupError::UnknownMemberId) => return Err(Problem::GroupInUse(group.to_owned())),
             Err(error) => return Err(failed(error)),
         }
-        self.seen.insert(group.to_owned(), all);
+        // A partition may be missing from one pass, as while it is truncated.
+        let (seen, image) = (
+            self.seen.entry(group.to_owned()).or_default(),
+            self.broker.image(),
+        );
+        seen.retain(|(topic, _), _| image.topic(topic).is_some());
+        seen.extend(all);
         Ok(())
     }
 
@@ -281,6 +302,16 @@ impl Offsets {
                 answer => return answer,
             }
         }
+    }
+
+    /// Whether the group here is more than offsets that nobody has joined.
+    async fn had_members(&self, group: &str) -> Result<bool, GroupError> {
+        let Reply::Described(described) = self.ask(group, Request::Describe(group.into())).await?
+        else {
+            unreachable!("the reply belongs to the request")
+        };
+        // A group of the new protocol is not found by this request.
+        Ok(!described.is_ok_and(|group| group.protocol_type.is_empty()))
     }
 
     async fn committed_here(&self, group: &str) -> Result<BTreeMap<Partition, i64>, GroupError> {
@@ -337,6 +368,15 @@ impl Offsets {
 mod tests {
     use super::*;
 
+    const FOLLOWS: Copied = Copied {
+        end: 10,
+        is_promoted: false,
+    };
+    const PROMOTED: Copied = Copied {
+        end: 10,
+        is_promoted: true,
+    };
+
     fn at(offset: i64) -> Seen {
         Seen {
             there: offset,
@@ -346,19 +386,23 @@ mod tests {
 
     #[test]
     fn a_group_goes_back_here_only_when_it_has_at_the_source() {
-        assert!(at(5).is_due(None, None, false));
-        assert!(at(5).is_due(Some(at(5)), Some(3), false));
-        assert!(!at(5).is_due(None, Some(9), false));
-        assert!(!at(6).is_due(Some(at(5)), Some(9), false));
-        assert!(at(2).is_due(Some(at(5)), Some(5), false));
+        assert!(at(5).is_due(None, None, FOLLOWS, true));
+        assert!(
+            at(5).is_due(None, Some(9), FOLLOWS, false),
+            "it went back while nobody looked"
+        );
+        assert!(at(5).is_due(Some(at(5)), Some(3), FOLLOWS, true));
+        assert!(!at(5).is_due(None, Some(9), FOLLOWS, true));
+        assert!(!at(6).is_due(Some(at(5)), Some(9), FOLLOWS, true));
+        assert!(at(2).is_due(Some(at(5)), Some(5), FOLLOWS, true));
     }
 
     #[test]
     fn after_a_promotion_only_new_progress_at_the_source_moves_a_group() {
-        assert!(at(6).is_due(Some(at(5)), Some(5), true));
-        assert!(!at(2).is_due(Some(at(5)), Some(5), true));
+        assert!(at(6).is_due(Some(at(5)), Some(5), PROMOTED, true));
+        assert!(!at(2).is_due(Some(at(5)), Some(5), PROMOTED, true));
         assert!(
-            !at(5).is_due(Some(at(5)), Some(0), true),
+            !at(5).is_due(Some(at(5)), Some(0), PROMOTED, true),
             "it was reset here"
         );
     }

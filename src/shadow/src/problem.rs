@@ -57,6 +57,8 @@ pub(crate) enum Problem {
     TooLarge(String),
     #[error("offsets of group {group} cannot be committed here: {error}")]
     Group { group: String, error: GroupError },
+    #[error("group {0} has members here, so it does not get the offsets that it has at the source")]
+    GroupInUse(String),
     #[error("{}", .0.in_full())]
     Here(BrokerError),
 }

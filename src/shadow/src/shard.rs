@@ -50,7 +50,7 @@ pub(crate) async fn run(shadow: Arc<Shadow>, broker: Broker) {
                 .entry(*node)
                 .or_insert_with(|| spawn("shadow-fetcher", fetcher::run(Rc::clone(&own), *node)));
         }
-        own.publish(&followers);
+        own.publish(&routes, &followers);
         sleep(TICK).await;
     }
 }
@@ -105,12 +105,19 @@ impl ShardShadow {
         }
     }
 
-    fn publish(&self, followers: &Followers) {
+    fn publish(&self, routes: &Routes, followers: &Followers) {
+        let silent_ms = routes
+            .complete_at
+            .map_or(u64::MAX, |at| at.elapsed().as_millis() as u64);
+        let none = || Progress {
+            silent_ms,
+            ..Progress::default()
+        };
         let mut topics: BTreeMap<_, Progress> = BTreeMap::new();
         for (tp, follower) in followers {
             topics
                 .entry(tp.topic)
-                .or_default()
+                .or_insert_with(none)
                 .add(&follower.progress());
         }
         let board = &self.shadow.board;

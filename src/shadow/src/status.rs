@@ -60,7 +60,7 @@ pub struct TopicStatus {
     /// Of the partition that is furthest behind: the age of its newest record here, or how long the source has
     /// been silent. 0 when all have caught up.
     pub behind_ms: Option<u64>,
-    /// The figures are as the source was so long ago, or later.
+    /// The figures and the number of partitions are as the source was so long ago, or later.
     pub silent_ms: Option<u64>,
     /// Whether a transaction is open in it.
     pub in_transaction: bool,

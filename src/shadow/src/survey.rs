@@ -9,7 +9,7 @@ use tailwater_broker::metadata::{self, Origin, Phase, SOURCE_CONFIG, SourceTopic
 use tailwater_broker::{Broker, error_code};
 use tailwater_client::kafka_protocol::messages::ApiKey;
 use tailwater_client::{Client, Cluster, ConfigEntry, Error, OnShard, Topic};
-use tailwater_shards::{now, sleep, yield_now};
+use tailwater_shards::{Instant, now, sleep, yield_now};
 
 use crate::Shadow;
 use crate::board::{Findings, Routes, TICK};
@@ -83,12 +83,13 @@ impl Survey<'_> {
         if !client.speaks(ApiKey::Metadata as i16, 4).await? {
             return Err(Problem::SourceTooOld);
         }
+        let asked_at = now();
         let mut cluster = client.describe(None).await?;
         cluster
             .topics
             .retain(|name, topic| config.topics.matches(name) && !topic.is_internal);
         // Leaders first: what follows may wait for a broker that has gone.
-        self.publish_routes(&cluster);
+        self.publish_routes(&cluster, self.shadow.board.routes.load().complete_at);
         let image = self.broker.image();
         for topic in image
             .topics()
@@ -112,7 +113,7 @@ impl Survey<'_> {
                 yield_now().await;
             }
         }
-        self.publish_routes(&cluster);
+        self.publish_routes(&cluster, Some(asked_at));
         let is_missing =
             |name: &&str| !cluster.topics.contains_key(*name) && image.topic(name).is_none();
         let missing: Vec<&str> = config.topics.names().filter(is_missing).collect();
@@ -133,7 +134,7 @@ impl Survey<'_> {
         }
     }
 
-    fn publish_routes(&self, cluster: &Cluster) {
+    fn publish_routes(&self, cluster: &Cluster, complete_at: Option<Instant>) {
         let image = self.broker.image();
         let route = |there: &Arc<Topic>| {
             let here = image.topic(&there.name)?;
@@ -142,6 +143,7 @@ impl Survey<'_> {
             is_same.then(|| (here.id, Arc::clone(there)))
         };
         self.shadow.board.routes.store(Routes {
+            complete_at,
             brokers: cluster
                 .brokers
                 .iter()

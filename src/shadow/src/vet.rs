@@ -60,6 +60,17 @@ pub(crate) fn placed(records: &[u8], mut expected: Expected) -> (Vec<BatchRange>
     (passed, None)
 }
 
+/// Whether compaction has been at these batches, which follow the offset `from`.
+pub(crate) fn are_cleaned(batches: &[BatchRange], from: i64) -> bool {
+    let records: i64 = batches
+        .iter()
+        .map(|batch| i64::from(batch.header.record_count))
+        .sum();
+    batches
+        .last()
+        .is_some_and(|last| records < last.header.next_offset() - from)
+}
+
 /// Refuses a batch whose checksum is wrong.
 pub(crate) fn check_sum(header: &BatchHeader, batch: &[u8]) -> Result<(), Problem> {
     match crc_is_valid(batch) || planted::is(Planted::DamagedBatchCopied) {
@@ -85,7 +96,8 @@ impl Expected {
             && header.next_offset() > end;
         let what = if (offset < end && !holds_start) || header.last_offset_delta < 0 {
             format!("the one before ends at {end}")
-        } else if header.next_offset() > self.source.high_watermark {
+        } else if offset > end && header.next_offset() > self.source.high_watermark {
+            // Only after a gap: Kafka tells the high watermark of before its read, which may have gone further.
             "it passes the high watermark".to_owned()
         } else if epoch < last_epoch || (0..epoch).contains(&leader.epoch) {
             format!(
@@ -182,6 +194,18 @@ mod tests {
             )
             .1,
             Some(Problem::Gap { from: 11, to: 19 })
+        );
+    }
+
+    #[test]
+    fn batches_without_a_gap_may_pass_the_high_watermark_that_was_told() {
+        let source = SourceEnds {
+            high_watermark: 12,
+            ..AT_TEN.source
+        };
+        assert_eq!(
+            placed(&records(&[(10, 3), (12, 3)]), Expected { source, ..AT_TEN }).1,
+            None
         );
     }
 

@@ -18,6 +18,8 @@ const REPLAY_STEP_BYTES: usize = 256 << 10;
 pub enum Back {
     /// Batches stay that lie wholly below this offset.
     TruncateTo(i64),
+    /// The same, and the source may ask for more: it has an epoch of which the copy has no batch.
+    StepTo(i64),
     /// Nothing stays, and the log begins at this offset.
     RestartAt(i64),
 }
@@ -92,7 +94,7 @@ impl Partition {
 
     async fn cut(&self, back: Back) -> Result<(), BrokerError> {
         match back {
-            Back::TruncateTo(offset) => {
+            Back::TruncateTo(offset) | Back::StepTo(offset) => {
                 let producers = self.producers_below(offset).await?;
                 self.log
                     .truncate_to(offset, |end| self.was_cut(producers, end))

@@ -74,11 +74,12 @@ pub struct ProduceRefusal {
 }
 
 impl From<BrokerError> for Box<ProduceRefusal> {
-    /// As Kafka answers it: without a sentence, which it sends for single records only.
+    /// As Kafka answers it: without a sentence, which it sends for single records only. A shadow names
+    /// its source.
     fn from(error: BrokerError) -> Self {
         Self::new(ProduceRefusal {
+            message: matches!(error, BrokerError::Shadowed { .. }).then(|| error.to_string()),
             error,
-            message: None,
             record_errors: Vec::new(),
             log_start_offset: -1,
         })

@@ -116,8 +116,15 @@ pub(crate) async fn hand_over(
 /// Makes a partition its own leader in `epoch`, which has copied up to the epoch `copied`.
 fn lead(partition: &Partition, copied: i32, epoch: i32) -> Result<Handover, BrokerError> {
     let log = partition.log();
-    log.begin_epoch(epoch)?;
     let end = log.appended_end().0;
+    if log.health().is_err() {
+        // It serves nobody either way, and is not to keep producers from the others.
+        return Ok(Handover {
+            offset: end,
+            aborted: 0,
+        });
+    }
+    log.begin_epoch(epoch)?;
     let offset = log.epoch_end(copied, end).map_or(end, |(_, offset)| offset);
     // Their coordinator is the source's, and never writes here.
     let aborts = partition.producers().aborts();

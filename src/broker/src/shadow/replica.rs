@@ -45,6 +45,16 @@ impl Replica {
         self.partition.topic().config.compact
     }
 
+    /// For how long compaction leaves a tombstone or the end of a transaction, in ms.
+    pub fn delete_retention_ms(&self) -> i64 {
+        self.partition.topic().config.delete_retention_ms
+    }
+
+    /// When its last batch was appended, or earlier, in Unix ms.
+    pub fn appended_ms(&self) -> Option<i64> {
+        self.partition.log().appended_ms()
+    }
+
     /// Its first offset.
     pub fn log_start(&self) -> i64 {
         self.partition.log_start()
@@ -78,14 +88,17 @@ impl Replica {
     /// How to get back to a source whose `epoch` ends at `end` (KIP-279).
     pub fn way_back(&self, epoch: i32, end: i64) -> Back {
         let log = self.partition.log();
-        let own = log
+        let (own_epoch, own_end) = log
             .epoch_end(epoch, self.end())
-            .map_or(self.end(), |(_, end)| end);
-        let offset = own.min(end);
-        // Records that go may have been the reason for compaction to remove some that stay.
-        match offset < log.cleaned_end() {
-            true => Back::RestartAt(offset.min(self.log_start())),
-            false => Back::TruncateTo(offset),
+            .unwrap_or((epoch, self.end()));
+        let offset = own_end.min(end);
+        // Records that go may have been the reason for compaction, here or there, to remove some that stay.
+        if offset < log.cleaned_end() || (offset < self.end() && self.is_compacted()) {
+            Back::RestartAt(offset.min(self.log_start()))
+        } else if own_epoch < epoch {
+            Back::StepTo(offset)
+        } else {
+            Back::TruncateTo(offset)
         }
     }
 
@@ -128,7 +141,9 @@ impl Replica {
     /// A full disk or damage, which leave the records as they were.
     pub async fn go_back(&self, back: Back, epoch: i32) -> Result<(), BrokerError> {
         self.durable().await?;
-        let raised = (epoch > self.leader_epoch()).then_some((self.topic_partition(), epoch));
+        // Readers check their place once for each epoch: not before the last step.
+        let is_due = epoch > self.leader_epoch() && !matches!(back, Back::StepTo(_));
+        let raised = is_due.then_some((self.topic_partition(), epoch));
         let announce = self.broker.raise_epochs(Vec::from_iter(raised));
         Box::pin(self.partition.go_back(back, announce)).await
     }

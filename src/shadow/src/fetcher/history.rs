@@ -53,10 +53,14 @@ pub(super) async fn way_back(
         error_code::OFFSET_OUT_OF_RANGE => {
             let start = list_offset(connection, ask, EARLIEST).await?;
             let end = list_offset(connection, ask, LATEST).await?;
-            Ok(start.and_then(|start| match start > ask.position.offset {
-                true => Ok(Back::RestartAt(start)),
-                false => Ok(replica.way_back(ask.position.last_epoch, end?)),
-            }))
+            // Without ids a log that has become shorter may be that of another topic.
+            let is_other = ask.follower.source_id.is_nil();
+            Ok(
+                start.and_then(|start| match start > ask.position.offset || is_other {
+                    true => Ok(Back::RestartAt(start)),
+                    false => Ok(replica.way_back(ask.position.last_epoch, end?)),
+                }),
+            )
         }
         code => Ok(Err(Problem::of_code(code))),
     }

@@ -233,7 +233,10 @@ impl Fetcher {
         self.session.begin_anew();
         let Some(_claim) = ask.claim() else { return };
         let outcome = async { Box::pin(history::go_back(ask, back?)).await }.await;
-        self.settle(ask, outcome);
+        // Only records that arrive end a partition's trouble.
+        if outcome.is_err() {
+            self.settle(ask, outcome);
+        }
     }
 
     fn settle(&mut self, ask: &Ask, outcome: Result<(), Problem>) {
@@ -320,6 +323,15 @@ impl<'a> Delivery<'a> {
         let (follower, replica) = (&self.ask.follower, &self.ask.follower.replica);
         // First, so that a full disk gets the room that the source's retention makes.
         replica.advance_log_start(self.source.log_start)?;
+        if follower.may_miss_tombstones() && vet::are_cleaned(&self.batches, replica.end()) {
+            tracing::warn!(topic = %follower.topic, partition = follower.index(), "shadow: it was behind for longer than delete.retention.ms, and is copied again");
+            return Ok(replica
+                .go_back(
+                    Back::RestartAt(replica.log_start()),
+                    self.ask.position.leader.epoch,
+                )
+                .await?);
+        }
         for BatchRange { header, range } in &self.batches {
             let batch = self.records.slice(range.clone());
             vet::check_sum(header, &batch)?;

@@ -72,6 +72,17 @@ impl Log {
         self.inner.state.borrow().epochs.latest()
     }
 
+    /// When the last batch was appended, in Unix ms; after a start it may be an earlier time. None if it has none.
+    #[must_use]
+    pub fn appended_ms(&self) -> Option<i64> {
+        self.inner
+            .state
+            .borrow()
+            .segments
+            .back()
+            .map(|last| last.modified_ms)
+    }
+
     /// Above this offset each appended batch begins where the one before ends.
     pub(crate) fn gaps_upto(&self) -> i64 {
         self.inner.gaps_upto.get()

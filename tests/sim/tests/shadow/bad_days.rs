@@ -75,6 +75,24 @@ fn a_source_that_is_away_for_a_day_is_asked_seldom_and_followed_again() {
 }
 
 #[test]
+fn an_abort_that_the_source_has_compacted_away_does_not_become_a_commit() {
+    let mut lab = caught_up();
+    lab.change(|source| source.partitions[0].produce(2, 8, Some(7)));
+    lab.catch_up().unwrap();
+    lab.sim.power_cut();
+    lab.sim.jump_wall_clock(2 * 86_400_000);
+    lab.change(|source| {
+        let of = &mut source.partitions[0];
+        of.end_transaction(7, false);
+        of.batches.truncate(1);
+        of.produce(2, 8, Some(7));
+        of.end_transaction(7, true);
+    });
+    lab.restart();
+    lab.catch_up().unwrap();
+}
+
+#[test]
 fn a_batch_larger_than_a_wal_file_waits_for_a_larger_one() {
     let mut lab = caught_up();
     lab.change(|source| source.partitions[0].produce(1, 1_300_000, None));

@@ -303,8 +303,9 @@ impl Source {
         if !(of.start..=of.end).contains(&offset) {
             return Err(code::OFFSET_OUT_OF_RANGE);
         }
+        // From the start it copies again on purpose, after compaction has overtaken it.
         assert!(
-            offset >= of.asked,
+            offset >= of.asked || offset == of.start,
             "it had asked on from {}, and has lost all from {offset}",
             of.asked
         );

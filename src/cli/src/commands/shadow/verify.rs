@@ -41,7 +41,7 @@ pub(crate) struct Verify {
 const COLUMNS: [Column; 6] = [
     Column("partition", "its index"),
     Column("from", "the first offset that both have"),
-    Column("to", "where the copy ends"),
+    Column("to", "up to where they were compared"),
     Column("batches", "how many are equal from the first on"),
     Column(
         "behind",
@@ -112,16 +112,16 @@ impl Verify {
                 .promoted_at
                 .get(index as usize)
                 .map(|(offset, _)| *offset);
-            let end = promoted_at.unwrap_or(ours.end);
+            let mut end = promoted_at.unwrap_or(ours.end);
             let both = ours.start.max(theirs.start).min(end)..end;
             let (equal, mut difference) =
                 compare_batches(&mut here, &mut there, index, both.clone())?;
             let by_key = difference.is_some() && is_compacted && end <= theirs.end;
             if by_key {
-                difference = compare_keys(&here, &there, index, both.clone())?;
+                (end, difference) = compare_keys(&here, &there, index, both.clone())?;
             }
-            if promoted_at.is_none() && ours.start > theirs.start {
-                difference = Some(theirs.start);
+            if promoted_at.is_none() && (ours.start > theirs.start || ours.end < theirs.start) {
+                difference = Some(theirs.start.min(ours.start));
             }
             *differing += usize::from(difference.is_some());
             let verdict = match difference {
@@ -166,13 +166,14 @@ fn compare_batches(
     Ok((equal, None))
 }
 
-/// The least offset of a record that is its key's last on one side only.
+/// Up to where committed records were compared, and the least offset of a record that is its key's last on one
+/// side only.
 fn compare_keys(
     here: &Side,
     there: &Side,
     index: i32,
     both: Range<i64>,
-) -> anyhow::Result<Option<i64>> {
+) -> anyhow::Result<(i64, Option<i64>)> {
     let (ours, our_end) = here.keys(index, both.start)?;
     let (theirs, their_end) = there.keys(index, both.start)?;
     let end = both.end.min(our_end).min(their_end);
@@ -185,11 +186,16 @@ fn compare_keys(
             .filter(|_| !is_newer && own != other)
             .map(|(offset, _)| *offset)
     };
-    Ok(ours
-        .keys()
-        .chain(theirs.keys())
-        .filter_map(differs_at)
-        .min())
+    // Both have the same records, and a transaction is open here that has ended there.
+    let hangs = (our_end < their_end && their_end <= both.end).then_some(our_end);
+    Ok((
+        end,
+        ours.keys()
+            .chain(theirs.keys())
+            .filter_map(differs_at)
+            .chain(hangs)
+            .min(),
+    ))
 }
 
 impl Side {

@@ -1,0 +1,35 @@
+"""The commands of the built binary: target/release/tailwater, or $BROKER_BIN."""
+import json
+import os
+import re
+import subprocess
+from pathlib import Path
+
+BINARY = os.environ.get("BROKER_BIN") or Path(__file__).resolve().parents[3] / "target" / "release" / "tailwater"
+
+
+class Cli:
+    """The commands with one broker for a target."""
+
+    def __init__(self, name, address, home):
+        self.name, self.address = name, address
+        self.environment = {**os.environ, "TAILWATER_BOOTSTRAP": address, "XDG_CONFIG_HOME": home}
+
+    def start(self, *words, **options):
+        pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE, **options}
+        return subprocess.Popen([str(BINARY), *map(str, words)], env=self.environment, **pipes)
+
+    def ends(self, *words, status=0, says="", stdin=None):
+        """Its output; `says` is looked for in what goes to standard error."""
+        source = {"stdin": subprocess.PIPE} if stdin is not None else {}
+        process = self.start(*words, **source)
+        out, err = process.communicate(stdin, timeout=300)
+        assert process.returncode == status, f"{words} ended with {process.returncode}: {err.decode()}"
+        assert re.search(says, err.decode()), f"{words} said {err.decode()!r}, not {says!r}"
+        return out
+
+    def text(self, *words, **options):
+        return self.ends(*words, **options).decode()
+
+    def rows(self, *words, **options):
+        return json.loads(self.ends(*words, "--format", "json", **options))

@@ -1,0 +1,77 @@
+"""A production moves: producers and a group leave the source for its shadow, which is promoted meanwhile."""
+import itertools
+import json
+from concurrent.futures import ThreadPoolExecutor
+
+from confluent_kafka import Consumer, Producer
+from confluent_kafka.admin import NewTopic
+from sides import QUIET
+from waiting import wait_until
+
+TOPIC = "orders.moved"
+CODECS = ["none", "gzip", "snappy", "lz4", "zstd"]
+TRANSACTION = 2_000
+
+
+class Writers:
+    """A producer for each codec. Records are numbered by their keys; each tenth is a tombstone, and each seventh
+    transaction is aborted."""
+
+    def __init__(self, address, counts):
+        settings = lambda codec: {"bootstrap.servers": address, "transactional.id": codec, "compression.type": codec, **QUIET}  # noqa: E731
+        self.producers, self.counts = [Producer(settings(codec)) for codec in CODECS], counts
+        for producer in self.producers:
+            producer.list_topics(TOPIC, 60)
+            producer.init_transactions(120)
+
+    def write(self, records):
+        for _ in range(max(records // TRANSACTION, 1)):
+            first = len(self.counts)
+            producer, commits = self.producers[first // TRANSACTION % len(CODECS)], first // TRANSACTION % 7 != 3
+            producer.begin_transaction()
+            for number in range(first, first + TRANSACTION):
+                producer.produce(TOPIC, None if number % 10 == 0 else b"order %40d" % number, b"%d" % number)
+            producer.flush(120)
+            (producer.commit_transaction if commits else producer.abort_transaction)(120)
+            self.counts.extend([commits] * TRANSACTION)
+
+
+def read(address, seen, records):
+    """The group reads so many more, and commits."""
+    settings = {"group.id": "movers", "auto.offset.reset": "earliest", "enable.auto.commit": False, "fetch.queue.backoff.ms": 10}
+    consumer = Consumer({"bootstrap.servers": address, **settings, **QUIET})
+    consumer.subscribe([TOPIC])
+    while records:
+        for message in wait_until("records come", lambda: consumer.consume(min(records, 10_000), 0.5), 120):
+            assert not message.error(), message.error()
+            seen.append(int(message.key()))
+            records -= 1
+    consumer.commit(asynchronous=False)
+    consumer.close()
+
+
+def move(source, shadow, records):
+    source.create(NewTopic(TOPIC, 6, 1, config={"segment.bytes": str(8 << 20)}))
+    counts, seen = bytearray(), []
+    writers = Writers(source.address, counts)
+    with ThreadPoolExecutor() as beside:
+        for shards in (1, 2):
+            writing = beside.submit(writers.write, records // 2)
+            wait_until("half of it is written", lambda: writing.done() or len(counts) >= records * (2 * shards - 1) // 4, 600)
+            shadow.down()
+            shadow.up(shards)
+            writing.result()
+        batches = shadow.same_segments(source, TOPIC)
+        promotion = shadow.start("shadow", "promote", TOPIC, "--until-caught-up", "--quiet", "5s", "--format", "json")
+        reading = beside.submit(read, source.address, seen, sum(counts) // 2)
+        while not reading.done():
+            writers.write(TRANSACTION)
+        reading.result()
+        assert promotion.poll() is None, "it was promoted while the source was written to"
+        out, err = promotion.communicate(timeout=300)
+        assert promotion.returncode == 0 and b"although" not in err and b"again" not in err, err
+    assert [row["offset"] for row in json.loads(out)] == [row["to"] + row["behind"] for row in shadow.rows("shadow", "verify", TOPIC)]
+    Writers(shadow.address, counts).write(10 * TRANSACTION)
+    read(shadow.address, seen, sum(counts) - len(seen))
+    assert sorted(seen) == list(itertools.compress(itertools.count(), counts)), "the group has missed records, or read some twice"
+    return f"{len(counts)} records, {batches} batches dumped, {len(seen)} committed ones read once"

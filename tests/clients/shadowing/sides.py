@@ -1,0 +1,163 @@
+"""The two sides: a real Kafka of a controller and up to two brokers, and a shadow of it."""
+import re
+import signal
+import subprocess
+import uuid
+from pathlib import Path
+
+import brokers
+from cli import Cli
+from confluent_kafka import TopicCollection
+from confluent_kafka.admin import AdminClient
+from waiting import wait_until
+
+CONTROLLER = 9
+QUIET = {"log_level": 0}
+
+
+def java(*words):
+    return ["java", "-Xmx512m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp", brokers.jars(), *map(str, words)]
+
+
+def tool(name, *words):
+    return subprocess.run(java(name, *words), check=True, capture_output=True, text=True, timeout=600).stdout
+
+
+class Source(Cli):
+    """Anybody may do everything at `address`; at `guarded` broker 1 asks for a password."""
+
+    def __init__(self, work):
+        self.work, self.processes = Path(work), {}
+        self.at = {node: f"127.0.0.1:{brokers.free_port()}" for node in (1, 2, CONTROLLER)}
+        self.guarded = f"localhost:{brokers.free_port()}"
+        super().__init__("Kafka", f"{self.at[1]},{self.at[2]}", work)
+        self.admin = AdminClient({"bootstrap.servers": self.address, **QUIET})
+
+    def properties(self, node):
+        listeners = {1: f"PLAINTEXT://{self.at[1]},SASL_PLAINTEXT://{self.guarded}", 2: f"PLAINTEXT://{self.at[2]}"}
+        module = "org.apache.kafka.common.security.scram.ScramLoginModule required;"
+        return [
+            f"process.roles={'broker' if node in listeners else 'controller'}",
+            f"node.id={node}",
+            f"listeners={listeners.get(node, f'CONTROLLER://{self.at[node]}')}",
+            f"controller.quorum.voters={CONTROLLER}@{self.at[CONTROLLER]}",
+            f"log.dirs={self.work}/{node}",
+            *brokers.RIGHTS,
+            *(f"listener.name.sasl_plaintext.scram-sha-{bits}.sasl.jaas.config={module}" for bits in (256, 512)),
+            *"""controller.listener.names=CONTROLLER auto.create.topics.enable=false group.initial.rebalance.delay.ms=0
+            listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,SASL_PLAINTEXT:SASL_PLAINTEXT
+            offsets.topic.replication.factor=1 offsets.topic.num.partitions=2 transaction.state.log.num.partitions=2
+            transaction.state.log.replication.factor=1 transaction.state.log.min.isr=1 broker.heartbeat.interval.ms=500
+            broker.session.timeout.ms=5000 unclean.leader.election.interval.ms=500 log.cleaner.backoff.ms=300
+            log.cleaner.dedupe.buffer.size=8000000 log.retention.check.interval.ms=300 log.initial.task.delay.ms=0""".split(),
+        ]
+
+    def up(self, *nodes):
+        for node in nodes:
+            config = self.work / f"{node}.properties"
+            if not config.exists():
+                config.write_text("\n".join(self.properties(node)))
+                subprocess.run(java("kafka.tools.StorageTool", "format", "-t", brokers.CLUSTER_ID, "-c", config), check=True, capture_output=True)
+            self.processes[node] = subprocess.Popen(java("kafka.Kafka", config), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        for node in set(nodes) - {CONTROLLER}:
+            wait_until(f"broker {node} serves", lambda at=self.at[node]: at.encode() in self.start("info", "-b", at).communicate()[0], 180)
+
+    def down(self, node, how=signal.SIGKILL):
+        process = self.processes.pop(node)
+        process.send_signal(how)
+        process.wait()
+
+    def partitions(self, topic):
+        return self.admin.list_topics(topic, 60).topics[topic].partitions
+
+    def create(self, new):
+        self.admin.create_topics([new])[new.topic].result(60)
+        wait_until(f"{new.topic} is there", lambda: self.partitions(new.topic))
+
+    def segments(self, topic, index):
+        """The leader's."""
+        return sorted((self.work / str(self.partitions(topic)[index].leader) / f"{topic}-{index}").glob("*.log"))
+
+
+class Shadow(Cli):
+    """Runs within a `with`."""
+
+    def __init__(self, work, *flags):
+        self.work, self.flags, self.operators = Path(work), flags, f"127.0.0.1:{brokers.free_port()}"
+        super().__init__("shadow", f"127.0.0.1:{brokers.free_port()}", str(work))
+        self.work.mkdir()
+
+    def __enter__(self):
+        self.up()
+        return self
+
+    def __exit__(self, failed, *_):
+        if failed:
+            print(self.start("shadow", "status").communicate()[0].decode(), (self.work / "log").read_text()[-3000:])
+        self.down()
+
+    def up(self, shards=2):
+        own = ["--listen", self.address, "--admin", self.operators, "--data-dir", self.work / "data", "--shards", shards]
+        with (self.work / "log").open("a") as log, (self.work / "block").open("w") as block:
+            self.process = self.start("shadow", *self.flags, *own, "--wal-size", "128MiB", "--refresh", "500ms", stdout=block, stderr=log)
+        wait_until("the shadow has started", lambda: "  shadow  " in self.block() or self.process.poll() is not None)
+        assert self.process.poll() is None, (self.work / "log").read_text()
+
+    def down(self, how=signal.SIGKILL):
+        self.process.send_signal(how)
+        self.process.wait()
+
+    def block(self):
+        return (self.work / "block").read_text()
+
+    def status(self, topic):
+        return next((row for row in self.rows("shadow", "status") if row["topic"] == topic), {})
+
+    def says(self, topic, words):
+        wait_until(f"it says {words!r} of {topic}", lambda: words in (self.status(topic).get("remark") or ""))
+
+    def equals(self, topic, *flags):
+        """Waits until `shadow verify` finds the whole of the source here. Its rows."""
+
+        def rows():
+            try:
+                found = self.status(topic).get("behind") == 0 and self.rows("shadow", "verify", topic, *flags)
+            except AssertionError:
+                return None
+            return found and all(row["behind"] == 0 for row in found) and found
+
+        return wait_until(f"{topic} equals its source", rows, 180)
+
+    def same_segments(self, source, *topics):
+        """Kafka's DumpLogSegments says the same of each batch from the log start on, on both sides. How many there are."""
+        admin = AdminClient({"bootstrap.servers": self.address, **QUIET})
+        places = []
+        for topic in topics:
+            rows = self.equals(topic)
+            own = admin.describe_topics(TopicCollection([topic]))[topic].result(60).topic_id
+            own = uuid.UUID(int=own.get_most_significant_bits() % 2**64 << 64 | own.get_least_significant_bits() % 2**64)
+            places += [(row["from"], source.segments(topic, row["partition"]), self.work / f"data/{own}/{row['partition']}") for row in rows]
+        theirs = dump([(start, files) for start, files, _ in places])
+
+        def is_same():
+            # A stop writes the tails to the segments for as long as it may; the next one goes on.
+            self.down(signal.SIGTERM)
+            ours = dump([(start, sorted(folder.glob("*.log"))) for start, _, folder in places])
+            self.up()
+            return ours == theirs
+
+        assert theirs and any(is_same() for _ in range(5)), f"the segments of {topics} differ"
+        return len(theirs)
+
+
+def dump(partitions):
+    """Of (log start, files) each batch's line without its place in its file."""
+    starts = {str(file): start for start, files in partitions for file in files}
+    words = java("org.apache.kafka.tools.DumpLogSegments", "--files", ",".join(starts))
+    lines = []
+    for line in subprocess.run(words, capture_output=True, text=True, timeout=600).stdout.splitlines():
+        if line.startswith("Dumping "):
+            start = starts[line.split()[1]]
+        elif line.startswith("baseOffset") and int(line.split()[3]) >= start:
+            lines.append(re.sub(r" position: \d+", "", line))
+    return lines
