@@ -149,6 +149,8 @@ pub enum Planted {
     AbortedOffsetsCount,
     /// Transactions: one commits without what `write.caching` has not written yet.
     CachedNotSettled,
+    /// Transactions: who takes an id over leaves the producer before in its transaction.
+    ZombieNotFenced,
     /// Truncation: it is answered without its checkpoint.
     TruncationNotCheckpointed,
     /// Truncation: a start replays what the WAL has of the timeline before.
@@ -165,7 +167,7 @@ pub enum Planted {
 
 impl Planted {
     /// All of them.
-    pub const ALL: [Planted; 76] = [
+    pub const ALL: [Planted; 77] = [
         Planted::AckBeforeSync,
         Planted::SyncCoversLaterWrites,
         Planted::WalFreedTooEarly,
@@ -236,6 +238,7 @@ impl Planted {
         Planted::OpenTransactionRead,
         Planted::AbortedOffsetsCount,
         Planted::CachedNotSettled,
+        Planted::ZombieNotFenced,
         Planted::TruncationNotCheckpointed,
         Planted::OldTimelineReplayed,
         Planted::ReadCrossesTruncation,

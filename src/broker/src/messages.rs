@@ -41,8 +41,6 @@ pub enum ShardRequest {
     Transactions(Box<Ask<Transactions>>),
     /// End a transaction in partitions.
     EndTransaction(Box<Ending>),
-    /// Make all durable that partitions have now.
-    Sync(Vec<TopicPartition>),
     /// The producers of partitions.
     Producers(Vec<TopicPartition>),
     /// Make the partitions of a shadow that is being promoted ready for producers.
@@ -69,7 +67,6 @@ impl ShardRequest {
             Self::Groups(ask) => ask.is_of_client(),
             Self::Transactions(ask) => ask.is_of_client(),
             Self::EndTransaction(_)
-            | Self::Sync(_)
             | Self::HandOver(_)
             | Self::Unwatch(..)
             | Self::Control(_)
@@ -103,8 +100,6 @@ pub enum ShardReply {
     Transactions(Box<Answered<Transactions>>),
     /// To `EndTransaction`: an outcome for each partition.
     TransactionEnded(Vec<Result<(), BrokerError>>),
-    /// To `Sync`.
-    Synced(Result<(), BrokerError>),
     /// To `Producers`: those of each partition.
     Producers(Vec<Result<Vec<ActiveProducer>, BrokerError>>),
     /// To `HandOver`: of each partition of the shard, with its index.

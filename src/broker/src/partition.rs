@@ -77,7 +77,7 @@ pub(crate) struct Ends {
 /// | 0 | nothing | nothing |
 /// | 1 | written | written |
 /// | all | durable | written |
-/// | the broker's own | durable | durable |
+/// | the broker's own, and in a transaction | durable | durable |
 pub(crate) fn acknowledged(acks: Acks, write_caching: bool) -> Option<End> {
     match (acks, write_caching) {
         (Acks::None, _) => None,

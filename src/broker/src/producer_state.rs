@@ -123,7 +123,7 @@ impl ProducerStates {
                 && now_ms.saturating_sub(producer.last_used_ms) >= expiration_ms
         };
         if self.producers.get(&id).is_some_and(expired) {
-            self.producers.remove(&id);
+            self.forget(id);
         }
         let Some(producer) = self.producers.get(&id) else {
             return self.check_unknown(header, offset, partition);
@@ -279,15 +279,24 @@ impl ProducerStates {
         })
     }
 
+    fn forget(&mut self, id: i64) {
+        if let Some(producer) = self.producers.remove(&id) {
+            self.transactions.forget(&producer);
+        }
+    }
+
     /// Keeps the bound before a producer is added.
     fn make_room(&mut self, id: i64, now_ms: i64, expiration_ms: i64) {
         if self.producers.len() < self.sweep_at.max(SWEEP_MIN) || self.producers.contains_key(&id) {
             return;
         }
-        self.producers.retain(|_, producer| {
-            producer.open_from.is_some()
-                || now_ms.saturating_sub(producer.last_used_ms) < expiration_ms
-        });
+        let is_expired = |_: &i64, producer: &mut Producer| {
+            producer.open_from.is_none()
+                && now_ms.saturating_sub(producer.last_used_ms) >= expiration_ms
+        };
+        for (_, producer) in self.producers.extract_if(is_expired) {
+            self.transactions.forget(&producer);
+        }
         if self.producers.len() >= PRODUCERS_MAX {
             let mut oldest: Vec<(i64, i64)> = self
                 .producers
@@ -297,7 +306,7 @@ impl ProducerStates {
                 .collect();
             oldest.sort_unstable();
             for (_, id) in oldest.into_iter().take(PRODUCERS_MAX / EVICTED_PART) {
-                self.producers.remove(&id);
+                self.forget(id);
             }
         }
         self.sweep_at = (self.producers.len() * 2).clamp(SWEEP_MIN, PRODUCERS_MAX);

@@ -13,7 +13,7 @@ use crate::offsets::{
 use crate::produce::append;
 use crate::reach::Reach;
 use crate::shadow::hand_over;
-use crate::transaction::{end_here, sync_here};
+use crate::transaction::end_here;
 use futures_util::future::{Either, FutureExt, LocalBoxFuture};
 use std::rc::Rc;
 use tailwater_shards::{Answer, ShardId, now};
@@ -106,7 +106,6 @@ fn answer_later(broker: Rc<Inner>, request: ShardRequest) -> Answer<ShardReply> 
             ShardRequest::DeleteRecords(parts) => {
                 ShardReply::LowWatermarks(answer_delete_records(broker, parts).await)
             }
-            ShardRequest::Sync(tps) => ShardReply::Synced(sync_here(broker, tps).await),
             ShardRequest::HandOver(id) => {
                 ShardReply::HandedOver(Box::pin(hand_over(&broker, id)).await)
             }

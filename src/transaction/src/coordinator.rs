@@ -53,8 +53,6 @@ pub(crate) struct Entry {
     token: u64,
     /// Behind the last record in the log that has added partitions to it.
     recorded: i64,
-    /// It was open when this machine was loaded.
-    is_from_before: bool,
     timeout: Option<TimerId>,
     /// Requests that go on when the transaction has ended.
     held: Vec<(ReplyTo, Request)>,
@@ -67,7 +65,6 @@ impl Entry {
             metadata,
             token: 0,
             recorded: 0,
-            is_from_before: false,
             timeout: None,
             held: Vec::new(),
             hold: None,
@@ -300,7 +297,6 @@ impl Transactions {
         let token = self.next_token(moment);
         if let Some(entry) = self.ids.get_mut(id) {
             entry.token = token;
-            entry.is_from_before = false;
             let timeout = u64::try_from(entry.metadata.timeout_ms).unwrap_or(0);
             let at = moment.now + Duration::from_millis(timeout);
             let timer = self.timers.set(at, Timer::Timeout(id.clone()));
@@ -403,7 +399,6 @@ impl Transactions {
             producer_id: metadata.producer_id,
             epoch: metadata.epoch,
             partitions: metadata.partitions.clone(),
-            is_from_before: entry.is_from_before,
         })
     }
 

@@ -138,8 +138,6 @@ pub struct Described {
     pub epoch: i16,
     /// What its transaction touches.
     pub partitions: Partitions,
-    /// Whether the transaction was open when its coordinator was loaded.
-    pub is_from_before: bool,
 }
 
 /// A transactional id as ListTransactions shows it.

@@ -8,7 +8,7 @@ use tailwater_shards::planted::Planted;
 use tailwater_sim::{Options, Violation, run};
 
 /// The bugs, and the properties that each is to be caught by.
-const BUGS: [(Planted, &[&str]); 33] = [
+const BUGS: [(Planted, &[&str]); 34] = [
     (Planted::TimeIndexOffByOne, &["timestamps"]),
     (Planted::AckOneBeforeWrite, &["acknowledged"]),
     (Planted::HighWatermarkTooFar, &["durable", "watermarks"]),
@@ -60,6 +60,7 @@ const BUGS: [(Planted, &[&str]); 33] = [
     (Planted::OpenTransactionRead, &["transactions"]),
     (Planted::AbortedOffsetsCount, &["transactions"]),
     (Planted::CachedNotSettled, &["transactions"]),
+    (Planted::ZombieNotFenced, &["transactions"]),
 ];
 
 /// No bug is given more seeds than these.

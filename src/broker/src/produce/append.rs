@@ -40,6 +40,8 @@ pub(crate) struct AppendPart {
 pub(crate) struct InTransaction {
     /// Its number.
     pub(crate) token: u64,
+    /// When its coordinator was asked, in Unix ms: it had not ended then.
+    pub(crate) asked_ms: i64,
     /// Its client's epoch rises with each end, so that its sequences begin at 0.
     pub(crate) begins_at_zero: bool,
 }
@@ -162,6 +164,14 @@ fn append_now(broker: &Rc<Inner>, request: AppendRequest, taken_ns: u64) -> Appe
         timeout,
         parts,
     } = request;
+    // A commit promises stable storage for all that was acknowledged in it, whatever its topics promise.
+    let is_transactional =
+        parts.iter().any(|part| part.place.is_some()) && !planted::is(Planted::CachedNotSettled);
+    let acks = if is_transactional && acks != Acks::None {
+        Acks::Durable
+    } else {
+        acks
+    };
     let now_ms = wall_clock_ms();
     let due = Instant::from_nanos(taken_ns) + timeout;
     let mut until = Until::new(broker, acks, Some(due));

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use tailwater_shards::wall_clock_ms;
 use tailwater_transaction::{Partitions, TransactionError};
 
 use super::PartOutcome;
@@ -55,6 +56,7 @@ pub(super) async fn join_first(
     let is_of_one = |share: &&Share| share.parts.iter().any(|part| producer_of(part).is_some());
     let owners = shares.iter().filter(is_of_one).map(|share| share.owner);
     let owners: Parts<_> = owners.collect();
+    let asked_ms = wall_clock_ms();
     let joined = join(broker, transaction, producer, partitions, &owners).await;
     let joined = match joined {
         Ok(joined) => joined,
@@ -74,6 +76,7 @@ pub(super) async fn join_first(
     }
     let place = InTransaction {
         token: joined.token,
+        asked_ms,
         begins_at_zero: transaction.adds,
     };
     for part in shares.iter_mut().flat_map(|share| &mut share.parts) {

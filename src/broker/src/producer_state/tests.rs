@@ -293,6 +293,7 @@ fn a_batch_whose_transaction_has_ended_meanwhile_is_refused() {
     let joins = |token| {
         let place = InTransaction {
             token,
+            asked_ms: 0,
             begins_at_zero: false,
         };
         let late = header(1, 0, 1, 1);
@@ -303,6 +304,40 @@ fn a_batch_whose_transaction_has_ended_meanwhile_is_refused() {
     planted::set(Some(Planted::LateRecordTaken));
     assert_eq!(joins(5), Ok(()), "the check can fail");
     planted::set(None);
+}
+
+#[test]
+fn a_late_batch_is_refused_also_when_its_producer_was_forgotten_meanwhile() {
+    let mut log = Log {
+        now_ms: 100 + DAY_MS,
+        ..Log::default()
+    };
+    let marker = EndMarker {
+        commits: false,
+        coordinator_epoch: 0,
+    };
+    log.states.end(
+        TransactionEnd {
+            producer_id: 1,
+            epoch: 1,
+            marker,
+            token: 5,
+        },
+        0,
+        100,
+    );
+    let late = header(1, 0, 0, 1);
+    assert_eq!(log.check(&late), Ok(Verdict::New), "it has expired");
+    let joins = |asked_ms| {
+        let place = InTransaction {
+            token: 5,
+            asked_ms,
+            begins_at_zero: true,
+        };
+        log.states.check_transaction(&late, place, 1, &String::new)
+    };
+    assert!(matches!(joins(99), Err(BrokerError::NotVerified(_))));
+    assert_eq!(joins(101), Ok(()));
 }
 
 #[test]

@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use tailwater_record::{BatchHeader, EndMarker};
 use tailwater_shards::planted::{self, Planted};
 use tailwater_storage::AbortedTransaction;
+use tailwater_transaction::TransactionError;
 
 use super::{Producer, ProducerStates};
 use crate::BrokerError;
@@ -28,9 +29,18 @@ pub(super) struct Transactions {
     pub(super) open: BTreeMap<i64, i64>,
     /// First offsets of ended transactions whose marker may not be visible yet, with that marker's offset.
     ending: BTreeMap<i64, i64>,
+    /// When the last one of those wrote, in Unix ms, that were forgotten after a transaction of theirs had ended.
+    forgotten_ms: Option<i64>,
 }
 
 impl Transactions {
+    /// The producer is not remembered any longer.
+    pub(super) fn forget(&mut self, producer: &Producer) {
+        if producer.last_end.token > 0 {
+            self.forgotten_ms = self.forgotten_ms.max(Some(producer.last_used_ms));
+        }
+    }
+
     pub(super) fn cut_back(&mut self, end: i64) {
         self.open.retain(|first, _| *first < end);
         self.ending.retain(|_, marker| *marker < end);
@@ -104,6 +114,12 @@ impl ProducerStates {
         partition: &dyn Fn() -> String,
     ) -> Result<(), BrokerError> {
         let Some(producer) = self.producers.get(&header.producer_id) else {
+            if self.transactions.forgotten_ms >= Some(place.asked_ms) {
+                // Its transaction may have ended here since. Sent again, the batch is verified anew.
+                return Err(BrokerError::NotVerified(
+                    TransactionError::ConcurrentTransactions,
+                ));
+            }
             return match place.begins_at_zero && header.base_sequence != 0 {
                 true => Err(BrokerError::OutOfOrderSequence {
                     producer_id: header.producer_id,

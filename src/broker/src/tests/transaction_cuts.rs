@@ -1,9 +1,10 @@
-//! A power cut at each moment of a transaction's end.
+//! A power cut at each moment of a transaction's end, and how many writes an end waits for.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::sim::{IoKind, Matching};
 
 use super::transactions::{Producer, committed, machine};
 
@@ -60,4 +61,30 @@ fn markers_that_overtake_their_decision_are_caught() {
     planted::set(None);
     println!("seed {caught:?}");
     assert!(caught.is_some());
+}
+
+/// Each write takes a simulated second, so that seconds count the writes that follow each other.
+#[test]
+fn an_end_is_answered_after_one_durable_write_and_read_after_one_or_two() {
+    let mut machine = machine(1);
+    let mut producer = Producer::new(&mut machine, "a");
+    for partition in 0..4 {
+        producer.produce(&mut machine, partition, "x");
+    }
+    machine.sim.run_for(Duration::from_secs(5));
+    machine
+        .sim
+        .faults()
+        .slow(Matching::kind(IoKind::Write), 100, Duration::from_secs(1));
+    let ending = producer.begin_end(&mut machine, true);
+    let seen = [500, 1_000, 1_000].map(|ms| {
+        machine.sim.run_for(Duration::from_millis(ms));
+        let read = (0..4).filter(|partition| committed(&mut machine, *partition).0 == ["x"]);
+        (ending.is_done(), read.count())
+    });
+    assert_eq!(
+        seen,
+        [(false, 0), (true, 2), (true, 4)],
+        "two partitions share the coordinator's shard"
+    );
 }

@@ -426,26 +426,17 @@ fn what_commits_is_durable_first_also_where_write_caching_acknowledges_earlier()
 }
 
 #[test]
-fn what_a_power_cut_may_have_taken_some_of_cannot_commit() {
-    for (cached, can_commit) in [("true", false), ("false", true)] {
-        let mut machine = Machine::with(300, 2, SETTINGS);
-        let configs = [("write.caching", cached), ("flush.ms", "60000")];
-        machine.create("t", 4, &configs);
+fn an_acknowledged_record_of_a_transaction_outlives_a_power_cut_whatever_write_caching_says() {
+    for seed in 0..10 {
+        let mut machine = Machine::with(300 + seed, 2, SETTINGS);
+        machine.create("t", 4, &[("write.caching", "true"), ("flush.ms", "60000")]);
         let mut producer = Producer::new(&mut machine, "a");
         producer.produce(&mut machine, 0, "x");
         machine.restart_after_power_cut(2);
-        let ending = producer.begin_end(&mut machine, true);
-        let ended = machine.finish(ending);
-        match can_commit {
-            true => assert_eq!(ended.unwrap().0, producer.given.0),
-            false => {
-                assert_eq!(ended, Err(TransactionError::TransactionAbortable));
-                producer.end(&mut machine, false);
-            }
-        }
+        set(&mut machine, &[("write.caching", "false")]);
+        producer.end(&mut machine, true);
         machine.sim.run_for(Duration::from_millis(100));
-        let expected: &[&str] = if can_commit { &["x"] } else { &[] };
-        assert_eq!(committed(&mut machine, 0).0, expected);
+        assert_eq!(committed(&mut machine, 0).0, ["x"]);
     }
 }
 

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::sync::Arc;
+
 use std::time::Duration;
 
 use futures_util::future::{FutureExt, LocalBoxFuture, join_all};
@@ -15,7 +15,7 @@ use tailwater_record::EndMarker;
 use tailwater_shards::planted::{self, Planted};
 use tailwater_shards::{ShardId, sleep, spawn, wall_clock_ms};
 use tailwater_storage::TopicPartition;
-use tailwater_transaction::{EndTransaction, TransactionError, Transactions};
+use tailwater_transaction::{EndTransaction, Transactions};
 
 use crate::BrokerError;
 use crate::broker::Inner;
@@ -23,7 +23,7 @@ use crate::coordinator::{Coordinators, Hosted, Runtime};
 use crate::messages::{ShardReply, ShardRequest};
 use crate::partition::Acks;
 use crate::producer_state::TransactionEnd;
-use crate::reach::Reach;
+
 use crate::until::{Position, Until};
 
 /// What could not be told is told again: after this time, then twice that, and so on.
@@ -222,71 +222,4 @@ fn end_one(
         groups.transaction_ended(ending.end.producer_id, ending.end.marker.commits);
     }
     Ok(Position { partition, offset })
-}
-
-/// Before a transaction may commit, what it has written to topics with `write.caching` is made durable: their
-/// acknowledgements did not promise that, and a commit does. Where the broker has started anew meanwhile, the
-/// power may have taken some of it: then the transaction can only be aborted.
-pub(super) async fn settle_cached(
-    broker: &Rc<Inner>,
-    reach: Reach,
-    id: &Arc<str>,
-) -> Result<(), TransactionError> {
-    let image = broker.image();
-    let settles = !planted::is(Planted::CachedNotSettled);
-    if !settles || !image.topics().any(|topic| topic.config.write_caching) {
-        return Ok(());
-    }
-    let described = super::describe(broker, reach, vec![id.clone()]).await;
-    let described = match described.into_iter().next() {
-        Some(Ok(described)) => described,
-        // It may be there a moment later, and end what was not looked at.
-        Some(Err(
-            error @ (TransactionError::CoordinatorLoadInProgress
-            | TransactionError::CoordinatorNotAvailable
-            | TransactionError::NotCoordinator),
-        )) => return Err(error),
-        // Whoever is asked to end it says why not.
-        _ => return Ok(()),
-    };
-    let topics = described.partitions.iter();
-    let cached = topics.filter_map(|(name, own)| {
-        let topic = image.topic(name)?;
-        let tps = own.iter().map(|own| TopicPartition::new(topic.id, *own));
-        topic.config.write_caching.then(|| tps.collect::<Vec<_>>())
-    });
-    let mut cached = cached.flatten().peekable();
-    if described.is_from_before && cached.peek().is_some() {
-        return Err(TransactionError::TransactionAbortable);
-    }
-    let shares = shares(broker, cached);
-    let synced = shares.into_iter().map(|(owner, tps)| async move {
-        if owner == broker.shard {
-            return sync_here(broker.clone(), tps).await.is_ok();
-        }
-        let reply = broker.call(owner, ShardRequest::Sync(tps)).await;
-        matches!(reply, Ok(ShardReply::Synced(Ok(()))))
-    });
-    match join_all(synced).await.into_iter().all(|synced| synced) {
-        true => Ok(()),
-        false => Err(TransactionError::CoordinatorNotAvailable),
-    }
-}
-
-/// Waits until all that these partitions have now is durable, whatever their topics promise.
-pub(crate) async fn sync_here(
-    broker: Rc<Inner>,
-    tps: Vec<TopicPartition>,
-) -> Result<(), BrokerError> {
-    let partitions = tps
-        .into_iter()
-        .map(|tp| broker.partitions.borrow().find(tp));
-    let mut until = Until::new(&broker, Acks::Durable, None);
-    // What has gone meanwhile is in no transaction any more.
-    let positions = partitions.flatten().map(|partition| Position {
-        offset: partition.log().appended_end().0,
-        partition,
-    });
-    until.positions.extend(positions);
-    until.await
 }

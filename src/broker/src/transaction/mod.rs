@@ -35,7 +35,7 @@ use crate::producer_state::TransactionEnd;
 use crate::reach::Reach;
 
 pub use crate::producer_state::ActiveProducer;
-pub(crate) use end::{Ending, end_here, end_in, sync_here};
+pub(crate) use end::{Ending, end_here, end_in};
 pub use join::ProducerTransaction;
 pub(crate) use join::{join, not_joined};
 pub use tailwater_transaction::{
@@ -160,9 +160,7 @@ pub(crate) async fn end(
     mut end: EndRequest,
 ) -> Answer<(i64, i16)> {
     let id = end.id.clone();
-    if end.commits {
-        end::settle_cached(broker, reach, &id).await?;
-    }
+
     if end.epoch >= i16::MAX - 1 {
         end.fresh = fresh(broker).await?;
     }
@@ -242,6 +240,12 @@ impl Broker {
         timeout_ms: i32,
         expected: Option<(i64, i16)>,
     ) -> Result<(i64, i16), TransactionError> {
+        if planted::is(Planted::ZombieNotFenced)
+            && let Some(Ok(known)) = self.describe_transactions(vec![id.clone()]).await.pop()
+            && known.state == State::Ongoing
+        {
+            return Ok((known.producer_id, known.epoch + 1));
+        }
         init(&self.inner, self.reach, id, timeout_ms, expected).await
     }
 

@@ -82,7 +82,6 @@ impl Machine for Transactions {
             };
             entry.token = token;
             if entry.metadata.state == State::Ongoing {
-                entry.is_from_before = true;
                 let metadata = &entry.metadata;
                 let timeout_ms = i64::from(metadata.timeout_ms);
                 // The clock may have been put back since.
