@@ -44,6 +44,8 @@ pub(crate) enum Action {
     Doctor {
         /// As of `serve`.
         line: CommandLine,
+        /// As of `serve`.
+        secure: bool,
         /// For programs.
         json: bool,
         /// By which to ask the running broker about its users.
@@ -68,6 +70,7 @@ pub(crate) fn parse(arguments: impl Iterator<Item = OsString>) -> Result<Action,
         },
         Some(("doctor", of)) => Action::Doctor {
             line: command_line(of),
+            secure: of.get_flag("secure"),
             json: of.get_flag("json"),
             client: of.get_one::<PathBuf>("command-config").cloned(),
         },
@@ -178,7 +181,13 @@ fn doctor() -> Command {
         .value_name("FILE")
         .value_parser(value_parser!(PathBuf))
         .help("A client's settings: its broker is asked how well passwords are hashed");
-    with_settings(Command::new("doctor").about(about).arg(json).arg(client))
+    with_settings(
+        Command::new("doctor")
+            .about(about)
+            .arg(secure())
+            .arg(json)
+            .arg(client),
+    )
 }
 
 /// With a flag for each key, and `--config` and `--set`.

@@ -82,7 +82,12 @@ pub fn run() -> ExitCode {
             Ok(())
         }
         Action::Verify { dir, wal_dir } => verify::verify(&dir, wal_dir.as_deref()),
-        Action::Doctor { line, json, client } => doctor::doctor(&line, json, client.as_deref()),
+        Action::Doctor {
+            line,
+            secure,
+            json,
+            client,
+        } => doctor::doctor(&line, secure, json, client.as_deref()),
         #[cfg(feature = "tools")]
         Action::Ask(command) => return ExitCode::from(commands::run(&command)),
     };
@@ -131,6 +136,7 @@ fn serve(
     #[cfg(feature = "tools")]
     let shows_messages = boot::console_messages(&settings).map_err(sentence)?;
     start_logging()?;
+    secure::keep_out_of_core_files(&config, &guard);
     let starts = stops_while_it_starts().map_err(sentence)?;
     let signals = signals().map_err(sentence)?;
     let admin = admin_address
@@ -193,7 +199,10 @@ fn start_logging() -> Result<(), String> {
         .map_err(|error| format!("`TAILWATER_LOG` is `{text}`, which is no filter: {error}"))?;
     let lines = tracing_subscriber::fmt::layer()
         .with_writer(std::io::stderr)
-        .with_ansi(std::io::stderr().is_terminal());
+        .with_ansi(
+            std::io::stderr().is_terminal()
+                && std::env::var_os("NO_COLOR").is_none_or(|no| no.is_empty()),
+        );
     tracing_subscriber::registry()
         .with(lines.with_filter(levels))
         .init();

@@ -14,6 +14,8 @@ use rcgen::{
     KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
 };
 use serde_json::json;
+use tailwater_admin::Guard;
+use tailwater_server::ServerConfig;
 use tailwater_storage::SECURE_DIR_NAME;
 
 use crate::machine;
@@ -84,6 +86,30 @@ pub(crate) fn prepare(settings: &mut Settings) -> Result<Secure, String> {
         settings.put(name, value, Source::Flag("--secure".to_owned()));
     }
     Ok(secure)
+}
+
+/// The private keys that a secure broker has made there so far.
+pub(crate) fn key_files(data_dir: &Path) -> impl Iterator<Item = PathBuf> {
+    let files =
+        ["ca-key.pem", "server-key.pem"].map(|name| data_dir.join(SECURE_DIR_NAME).join(name));
+    files.into_iter().filter(|file| file.exists())
+}
+
+/// A core file of a broker that knows keys or passwords gets none of its memory, whoever collects the file.
+pub(crate) fn keep_out_of_core_files(config: &ServerConfig, operators: &Guard) {
+    let has_secrets = config
+        .listeners
+        .iter()
+        .any(|own| own.tls.is_some() || own.sasl.is_some())
+        || config
+            .shadow
+            .as_ref()
+            .is_some_and(|own| own.source.tls.is_some() || own.source.login.is_some())
+        || operators.tls.is_some()
+        || operators.token.is_some();
+    if has_secrets && let Err(error) = fs::write("/proc/self/coredump_filter", "0") {
+        tracing::warn!(%error, "a core file of this process would hold its keys and passwords");
+    }
 }
 
 /// An address without the protocol that this listener speaks in any case.

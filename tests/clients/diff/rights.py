@@ -26,7 +26,7 @@ ENOUGH = {
     61: [(TOPIC, READ)], 65: [(TRANSACTIONAL, DESCRIBE), (TOPIC, DESCRIBE)], 66: [(TRANSACTIONAL, DESCRIBE)], 68: [(GROUP, READ), (TOPIC, DESCRIBE)],
     69: [(GROUP, DESCRIBE), (TOPIC, DESCRIBE)], 75: [(TOPIC, DESCRIBE)],
 }  # fmt: skip
-# Logins and delegation tokens: `tests/clients/security` tries them, without a Kafka beside it.
+# Logins need no right; delegation tokens have `tokens`.
 NOT_HERE = {17, 36, 38, 39, 40, 41}
 
 
@@ -144,6 +144,25 @@ def run(bosses, addresses, verbose):
             total[one(judge, pair, key, where, version, case, verbose)] += 1
         print(f"{name}: {len(requests)} requests")
     return total
+
+
+def tokens(boss, address):
+    """What each version answers about a token of another user: to who may nothing, to its maker, to its owner."""
+    create, describe = 13, 14
+    make_user(boss, "owner")
+    give(boss, "somebody", [(USER, create), (USER, describe)])
+    users = {name: User(boss, address, name) for name in ("nobody", "somebody", "owner")}
+    new = {"owner_principal_type": "User", "owner_principal_name": "owner", "renewers": [], "max_lifetime_ms": -1}
+    token = users["somebody"].call(38, 3, new)
+    wait_until(f"{boss.name} has the token", lambda: users["owner"].call(41, 3, {"owners": None})["tokens"])
+    own = {"hmac": token["hmac"], "renew_period_ms": 3_600_000, "expiry_time_period_ms": 3_600_000}
+    answers = {}
+    for key, request in ((41, {"owners": None}), (39, own), (40, own), (38, new)):
+        for version in range(1, boss.advertised()[key][1] + 1):
+            for name, user in users.items():
+                answer = user.call(key, version, request)
+                answers[f"{boss.apis[key]['name']} v{version}, {name}"] = answer["error_code"], len(answer.get("tokens", []))
+    return answers
 
 
 def throttled(boss, address):

@@ -62,6 +62,7 @@ def start_kafka(work, configs=(), more=""):
 AUTHORIZER = "org.apache.kafka.metadata.authorizer.StandardAuthorizer"
 # Whoever comes to the plain listener may everything; the other asks for a password.
 RIGHTS = [f"authorizer.class.name={AUTHORIZER}", "super.users=User:ANONYMOUS", "sasl.enabled.mechanisms=SCRAM-SHA-256,SCRAM-SHA-512"]
+RIGHTS.append(f"delegation.token.secret.key={os.urandom(16).hex()}")
 
 
 def guarded(start, work):

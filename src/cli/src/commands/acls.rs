@@ -9,7 +9,6 @@ use tailwater_client::security::{Acl, NamePattern, Operation, Permission, Resour
 use super::Usage;
 use super::output::{Column, Question};
 use super::plan::Execute;
-use super::target::Target;
 
 /// What to do with access rights.
 #[derive(Debug, Subcommand)]
@@ -48,7 +47,7 @@ pub(crate) struct Entry {
     #[arg(long, default_value = "*")]
     host: String,
     #[command(flatten)]
-    target: Target,
+    question: Question,
 }
 
 #[derive(Debug, Args)]
@@ -60,7 +59,7 @@ pub(crate) struct Remove {
     #[command(flatten)]
     execute: Execute,
     #[command(flatten)]
-    target: Target,
+    question: Question,
 }
 
 const COLUMNS: [Column; 6] = [
@@ -141,8 +140,10 @@ impl Entry {
         };
         let acls: Result<Vec<Acl>, Usage> = self.operations.split(',').map(acl).collect();
         let acls = acls?;
-        let mut client = self.target.connect()?;
-        Ok(block_on(client.add_acls(&acls))?)
+        self.question.change(&self.resource, |target| {
+            block_on(target.connect()?.add_acls(&acls))?;
+            Ok(true)
+        })
     }
 }
 
@@ -186,22 +187,18 @@ impl Acls {
                 answered.map(|_| ())
             }
             Acls::Remove(remove) => {
-                let mut client = remove.target.connect()?;
-                let all = block_on(client.acls())?;
-                let gone = picked(all, Some(&remove.who), remove.resource.as_deref())?;
-                if gone.is_empty() {
-                    anyhow::bail!("{} has no such entry", principal(&remove.who));
-                }
-                for acl in &gone {
-                    let does = acl.operation.name().to_lowercase();
-                    println!(
-                        "{} {} {does} {}",
-                        acl.principal,
-                        acl.permission.name().to_lowercase(),
-                        shown(acl)
-                    );
-                }
-                if remove.execute.is_meant() {
+                let mut gone = Vec::new();
+                let client = remove.question.answer(&COLUMNS, |client| {
+                    let all = block_on(client.acls())?;
+                    gone = picked(all, Some(&remove.who), remove.resource.as_deref())?;
+                    if gone.is_empty() {
+                        anyhow::bail!("{} has no such entry", principal(&remove.who));
+                    }
+                    Ok(rows(&gone))
+                })?;
+                if let Some(mut client) = client
+                    && remove.execute.is_meant()
+                {
                     block_on(client.remove_acls(&gone))?;
                 }
                 Ok(())

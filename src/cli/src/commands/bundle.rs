@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use tailwater_client::block_on;
 
 use super::operators::Operators;
-use super::target::Target;
+use super::output::Question;
 
 /// See the module.
 #[derive(Debug, Args)]
@@ -24,7 +24,7 @@ pub(crate) struct Bundle {
     #[command(flatten)]
     operators: Operators,
     #[command(flatten)]
-    target: Target,
+    question: Question,
 }
 
 /// Configurations whose names have one of these are told without their values.
@@ -42,7 +42,7 @@ fn either(had: anyhow::Result<Value>) -> Value {
 
 impl Bundle {
     fn cluster(&self) -> anyhow::Result<Value> {
-        let mut client = self.target.connect()?;
+        let mut client = self.question.target.connect()?;
         let cluster = block_on(client.describe(None))?;
         let mut topics = Map::new();
         for (name, topic) in &cluster.topics {
@@ -80,6 +80,12 @@ impl Bundle {
     }
 
     pub(super) fn run(&self) -> anyhow::Result<()> {
+        self.question.change(&self.output.to_string_lossy(), |_| {
+            self.write().map(|()| true)
+        })
+    }
+
+    fn write(&self) -> anyhow::Result<()> {
         let bundle = json!({
             "version": crate::version::version(),
             "cluster": either(self.cluster()),

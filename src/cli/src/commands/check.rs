@@ -8,6 +8,7 @@ use tailwater_client::block_on;
 
 use super::latency::seconds;
 use super::operators::{Operators, duration};
+use super::output::{Column, Output};
 use super::target::Target;
 
 /// What is looked at.
@@ -63,6 +64,11 @@ pub(crate) struct Bounds {
     crit: Option<f64>,
 }
 
+const COLUMNS: [Column; 2] = [
+    Column("state", "OK, WARNING, CRITICAL or UNKNOWN"),
+    Column("found", "what was found, and behind a bar its figure"),
+];
+
 const WELL: u8 = 0;
 const WARNING: u8 = 1;
 const CRITICAL: u8 = 2;
@@ -82,12 +88,20 @@ impl Bounds {
 
 impl Check {
     /// Prints one line. The exit code.
-    pub(super) fn run(&self) -> u8 {
+    pub(super) fn run(&self, output: &Output) -> u8 {
+        if output.is_help() {
+            return output
+                .print(&COLUMNS, Vec::new())
+                .map_or(UNKNOWN, |()| WELL);
+        }
         let (code, line) = self
             .look()
             .unwrap_or_else(|error| (UNKNOWN, format!("{error:#}")));
-        let word = ["OK", "WARNING", "CRITICAL", "UNKNOWN"];
-        let said = writeln!(std::io::stdout(), "{} - {line}", word[usize::from(code)]);
+        let word = ["OK", "WARNING", "CRITICAL", "UNKNOWN"][usize::from(code)];
+        let said = match output.is_chosen() {
+            true => output.print(&COLUMNS, vec![vec![word.into(), line.into()]]),
+            false => writeln!(std::io::stdout(), "{word} - {line}").map_err(Into::into),
+        };
         if said.is_ok() { code } else { UNKNOWN }
     }
 

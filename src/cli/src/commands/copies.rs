@@ -31,7 +31,7 @@ pub(crate) struct Export {
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
     #[command(flatten)]
-    target: Target,
+    question: Question,
 }
 
 #[derive(Debug, Args)]
@@ -144,7 +144,17 @@ impl Progress {
 
 impl Export {
     pub(super) fn run(&self) -> anyhow::Result<()> {
-        let mut client = self.target.connect()?;
+        match self.output.as_ref().filter(|path| path.as_os_str() != "-") {
+            Some(file) => self.question.change(&file.to_string_lossy(), |target| {
+                self.export(target).map(|()| true)
+            }),
+            // Standard output has the export itself, which is lines of JSON.
+            None => self.export(&self.question.target),
+        }
+    }
+
+    fn export(&self, target: &Target) -> anyhow::Result<()> {
+        let mut client = target.connect()?;
         let topic = block_on(client.topic(&self.topic))?;
         let configs = block_on(client.configs(&self.topic))?.into_iter();
         let configs = configs.filter(|config| config.is_own);

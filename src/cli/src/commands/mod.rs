@@ -81,8 +81,12 @@ pub(crate) enum Command {
     /// Write all that a report of a fault needs into one file
     Bundle(bundle::Bundle),
     /// Say whether lag, latency, disk or readiness are within bounds, for cron and monitoring
-    #[command(subcommand)]
-    Check(check::Check),
+    Check {
+        #[command(subcommand)]
+        check: check::Check,
+        #[command(flatten)]
+        output: output::Output,
+    },
     /// List, add, remove users who log in with a password
     #[command(subcommand)]
     Users(users::Users),
@@ -99,8 +103,12 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Shadow(shadow::Shadow),
     /// Keep names for clusters
-    #[command(subcommand)]
-    Profile(profiles::Profile),
+    Profile {
+        #[command(subcommand)]
+        profile: profiles::Profile,
+        #[command(flatten)]
+        output: output::Output,
+    },
     /// Type commands one after the other
     Shell(shell::Shell),
     /// Print what a shell needs to complete commands, topics and groups
@@ -157,13 +165,13 @@ pub(crate) fn run(command: &Command) -> u8 {
         Command::Connections(connections) => connections.run(),
         Command::Partitions(partitions) => partitions.run(),
         Command::Bundle(bundle) => bundle.run(),
-        Command::Check(check) => return check.run(),
+        Command::Check { check, output } => return check.run(output),
         Command::Users(users) => users.run(),
         Command::Acls(acls) => acls.run(),
         Command::Quotas(quotas) => quotas.run(),
         Command::Tokens(tokens) => tokens.run(),
         Command::Shadow(shadow) => shadow.run(),
-        Command::Profile(profile) => profile.run(),
+        Command::Profile { profile, output } => profile.run(output),
         Command::Shell(shell) => shell.run(),
         Command::Completions(completions) => completions.run(),
     };

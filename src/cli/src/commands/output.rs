@@ -26,7 +26,7 @@ pub(crate) enum Format {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Output {
     /// How it is printed; `help` tells the fields
-    #[arg(long, value_enum, default_value = "table")]
+    #[arg(long, value_enum, global = true, default_value = "table")]
     format: Format,
 }
 
@@ -63,6 +63,15 @@ impl Question {
         Ok(Some(client))
     }
 
+    /// As [`Output::change`], of a change to the cluster.
+    pub(super) fn change(
+        &self,
+        name: &str,
+        change: impl FnOnce(&Target) -> anyhow::Result<bool>,
+    ) -> anyhow::Result<()> {
+        self.output.change(name, || change(&self.target))
+    }
+
     /// See [`Output::may_repeat`].
     pub(super) fn may_repeat(&self) -> Result<(), Usage> {
         self.output.may_repeat()
@@ -93,6 +102,25 @@ impl Output {
     /// Whether anything but a table is.
     pub(super) fn is_chosen(&self) -> bool {
         self.format != Format::Table
+    }
+
+    /// Makes a change, which says whether it has changed anything. People are told nothing more, programs a row.
+    pub(super) fn change(
+        &self,
+        name: &str,
+        change: impl FnOnce() -> anyhow::Result<bool>,
+    ) -> anyhow::Result<()> {
+        const COLUMNS: [Column; 2] = [
+            Column("name", "what the command was about"),
+            Column("changed", "whether it has changed that"),
+        ];
+        match self.format {
+            Format::Help => self.print(&COLUMNS, Vec::new()),
+            Format::Table => change().map(drop),
+            Format::Json | Format::Jsonl => {
+                self.print(&COLUMNS, vec![vec![name.into(), change()?.into()]])
+            }
+        }
     }
 
     /// Prints rows, each with a value for each column.

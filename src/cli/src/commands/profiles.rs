@@ -7,7 +7,7 @@ use anyhow::Context;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use super::output::{Column, Output};
+use super::output::{Column, Output, Row};
 use super::{Usage, credentials, target};
 
 /// What to do with them.
@@ -21,9 +21,11 @@ pub(crate) enum Profile {
         name: String,
     },
     /// List them
-    List {
-        #[command(flatten)]
-        output: Output,
+    List,
+    /// Show one
+    Show {
+        /// Its name [default: the one in use]
+        name: Option<String>,
     },
     /// Forget one
     Remove {
@@ -144,13 +146,13 @@ fn write(kept: &Kept) -> anyhow::Result<()> {
 }
 
 impl Profile {
-    pub(super) fn run(&self) -> anyhow::Result<()> {
+    pub(super) fn run(&self, output: &Output) -> anyhow::Result<()> {
         let mut kept = read()?;
         let known = |kept: &Kept, name: &str| match kept.profiles.contains_key(name) {
             true => Ok(()),
             false => Err(Usage(format!("there is no profile {name}"))),
         };
-        match self {
+        let name = match self {
             Profile::Add(add) => {
                 // What no client could use is not kept.
                 add.setting
@@ -163,30 +165,44 @@ impl Profile {
                 };
                 kept.profiles.insert(add.name.clone(), cluster);
                 kept.used.get_or_insert_with(|| add.name.clone());
+                &add.name
             }
             Profile::Use { name } => {
                 known(&kept, name)?;
                 kept.used = Some(name.clone());
+                name
             }
             Profile::Remove { name } => {
                 known(&kept, name)?;
                 kept.profiles.remove(name);
                 kept.used = kept.used.filter(|used| used != name);
+                name
             }
-            Profile::List { output } => {
-                let rows = kept.profiles.iter().map(|(name, cluster)| {
-                    let used = kept.used.as_ref() == Some(name);
-                    let settings = cluster.settings.join(" ");
-                    vec![
-                        json!(name),
-                        json!(used),
-                        json!(cluster.bootstrap),
-                        json!(settings),
-                    ]
-                });
-                return output.print(&COLUMNS, rows.collect());
+            Profile::List => return output.print(&COLUMNS, kept.rows()),
+            Profile::Show { name } => {
+                let name = name
+                    .clone()
+                    .or(kept.used.clone())
+                    .ok_or_else(|| Usage("no profile is in use".to_owned()))?;
+                known(&kept, &name)?;
+                kept.profiles.retain(|other, _| *other == name);
+                return output.print(&COLUMNS, kept.rows());
             }
-        }
-        write(&kept)
+        };
+        output.change(name, || write(&kept).map(|()| true))
+    }
+}
+
+impl Kept {
+    fn rows(&self) -> Vec<Row> {
+        let row = |(name, cluster): (&String, &Cluster)| {
+            vec![
+                json!(name),
+                json!(self.used.as_ref() == Some(name)),
+                json!(cluster.bootstrap),
+                json!(cluster.settings.join(" ")),
+            ]
+        };
+        self.profiles.iter().map(row).collect()
     }
 }

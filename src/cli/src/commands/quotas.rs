@@ -7,7 +7,6 @@ use tailwater_client::{QuotaEntity, block_on};
 
 use super::Usage;
 use super::output::{Column, Question};
-use super::target::Target;
 
 /// What to do with quotas.
 #[derive(Debug, Subcommand)]
@@ -36,7 +35,7 @@ pub(crate) struct Set {
     #[arg(required = true, value_name = "NAME=VALUE")]
     quotas: Vec<String>,
     #[command(flatten)]
-    target: Target,
+    question: Question,
 }
 
 /// Our names for them.
@@ -121,8 +120,10 @@ impl Quotas {
                 let quotas: Result<Vec<_>, Usage> =
                     set.quotas.iter().map(|one| quota(one)).collect();
                 let quotas = quotas?;
-                let mut client = set.target.connect()?;
-                Ok(block_on(client.set_quotas(&entity, &quotas))?)
+                set.question.change(&shown(&entity), |target| {
+                    block_on(target.connect()?.set_quotas(&entity, &quotas))?;
+                    Ok(true)
+                })
             }
             Quotas::List { question } => {
                 let answered = question.answer(&COLUMNS, |client| {

@@ -28,7 +28,7 @@ pub(crate) enum Tokens {
         /// Its id
         id: String,
         #[command(flatten)]
-        target: Target,
+        question: Question,
     },
 }
 
@@ -44,7 +44,7 @@ pub(crate) struct Create {
     #[arg(long, value_name = "HOURS")]
     hours: Option<u32>,
     #[command(flatten)]
-    target: Target,
+    question: Question,
 }
 
 const COLUMNS: [Column; 4] = [
@@ -76,33 +76,38 @@ impl Tokens {
     pub(super) fn run(&self) -> anyhow::Result<()> {
         match self {
             Tokens::Create(create) => {
-                let path = &create.to;
-                let file = std::fs::OpenOptions::new()
-                    .write(true)
-                    .create_new(true)
-                    .mode(0o600)
-                    .open(path);
-                let mut file =
-                    file.with_context(|| format!("{} cannot be written", path.display()))?;
-                let made = create.target.connect().and_then(|mut client| {
-                    let lifetime_ms = create.hours.map(|hours| i64::from(hours) * 3_600_000);
-                    Ok(block_on(client.create_token(&create.renewer, lifetime_ms))?)
-                });
-                let token = match made {
-                    Ok(token) => token,
-                    Err(error) => {
-                        std::fs::remove_file(path)?;
-                        return Err(error);
-                    }
-                };
-                file.write_all(settings(&token, &create.target)?.as_bytes())?;
-                println!("token {} of {}: {}", token.id, token.owner, path.display());
-                Ok(())
+                create
+                    .question
+                    .change(&create.to.to_string_lossy(), |target| {
+                        let path = &create.to;
+                        let file = std::fs::OpenOptions::new()
+                            .write(true)
+                            .create_new(true)
+                            .mode(0o600)
+                            .open(path);
+                        let mut file =
+                            file.with_context(|| format!("{} cannot be written", path.display()))?;
+                        let made = target.connect().and_then(|mut client| {
+                            let lifetime_ms =
+                                create.hours.map(|hours| i64::from(hours) * 3_600_000);
+                            Ok(block_on(client.create_token(&create.renewer, lifetime_ms))?)
+                        });
+                        let token = match made {
+                            Ok(token) => token,
+                            Err(error) => {
+                                std::fs::remove_file(path)?;
+                                return Err(error);
+                            }
+                        };
+                        file.write_all(settings(&token, target)?.as_bytes())?;
+                        eprintln!("token {} of {}: {}", token.id, token.owner, path.display());
+                        Ok(true)
+                    })
             }
-            Tokens::Expire { id, target } => {
-                let mut client = target.connect()?;
-                Ok(block_on(client.end_token(id))?)
-            }
+            Tokens::Expire { id, question } => question.change(id, |target| {
+                block_on(target.connect()?.end_token(id))?;
+                Ok(true)
+            }),
             Tokens::List { question } => {
                 let answered = question.answer(&COLUMNS, |client| {
                     let all = block_on(client.tokens())?.into_iter();

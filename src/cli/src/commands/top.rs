@@ -110,7 +110,7 @@ const PARTITIONS: [Column; 8] = [
     Column("worst_us", "the slowest of them"),
 ];
 
-const CLIENTS: [Column; 5] = [
+const CLIENTS: [Column; 6] = [
     Column("client", "its name for itself"),
     Column(
         "slow",
@@ -119,6 +119,7 @@ const CLIENTS: [Column; 5] = [
     Column("worst_us", "the slowest of them"),
     Column("stage", "where most of its time went"),
     Column("about", "the partition"),
+    Column("rate", "its requests in the last second"),
 ];
 
 const GROUPS: [Column; 5] = [
@@ -246,7 +247,14 @@ impl Top {
     }
 
     fn clients(&self) -> anyhow::Result<Rows> {
-        let rows = self.slowest("client")?.into_iter().map(|(client, slow)| {
+        let (mut slowest, mut rates) = (self.slowest("client")?, BTreeMap::<_, u64>::new());
+        let connections = self.operators.json("/v1/connections")?;
+        for one in connections["connections"].as_array().into_iter().flatten() {
+            let client = one["client"].as_str().unwrap_or_default();
+            slowest.entry(client.to_owned()).or_default();
+            *rates.entry(client).or_default() += one["a_second"]["requests"].as_u64().unwrap_or(0);
+        }
+        let rows = slowest.into_iter().map(|(client, slow)| {
             let worst = slow.first().cloned().unwrap_or_default();
             let stage = longest(&worst["stages"]).map(|(stage, _)| stage);
             vec![
@@ -255,6 +263,7 @@ impl Top {
                 us(&worst["took"]),
                 json!(stage),
                 worst["about"].clone(),
+                json!(rates.get(&*client).unwrap_or(&0)),
             ]
         });
         let mut rows: Rows = rows.collect();

@@ -13,7 +13,7 @@ use super::offsets::{Place, Range};
 use super::output::{Column, Question, Row};
 use super::plan::Execute;
 use super::reading::Reading;
-use super::target::{Blocking, Target};
+use super::target::Blocking;
 use super::{Usage, completions, copies};
 
 /// What to do with topics.
@@ -85,7 +85,7 @@ pub(crate) struct Create {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    target: Target,
+    question: Question,
 }
 
 #[derive(Debug, Args)]
@@ -108,7 +108,7 @@ pub(crate) struct Alter {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    target: Target,
+    question: Question,
 }
 
 #[derive(Debug, Args)]
@@ -133,7 +133,7 @@ pub(crate) struct AddPartitions {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    target: Target,
+    question: Question,
 }
 
 #[derive(Debug, Args)]
@@ -322,11 +322,14 @@ impl Create {
             replicas: self.replicas,
             configs: pairs(&self.config)?,
         };
-        let mut client = self.target.connect()?;
-        match block_on(client.create_topic(&topic, self.dry_run)) {
-            Err(error) if self.if_not_exists && error.code() == Some(ALREADY_EXISTS) => Ok(()),
-            done => Ok(done?),
-        }
+        self.question.change(&self.topic, |target| {
+            match block_on(target.connect()?.create_topic(&topic, self.dry_run)) {
+                Err(error) if self.if_not_exists && error.code() == Some(ALREADY_EXISTS) => {
+                    Ok(false)
+                }
+                done => Ok(done.map(|()| !self.dry_run)?),
+            }
+        })
     }
 }
 
@@ -336,12 +339,14 @@ impl Alter {
         let set = set.map(|(key, value)| ConfigChange::Set(key, value));
         let reset = self.reset.iter().cloned().map(ConfigChange::Reset);
         let changes: Vec<_> = set.chain(reset).collect();
-        let mut client = self.target.connect()?;
-        Ok(block_on(client.alter_configs(
-            &self.topic,
-            &changes,
-            self.dry_run,
-        ))?)
+        self.question.change(&self.topic, |target| {
+            block_on(
+                target
+                    .connect()?
+                    .alter_configs(&self.topic, &changes, self.dry_run),
+            )?;
+            Ok(!self.dry_run)
+        })
     }
 }
 
@@ -377,16 +382,15 @@ impl AddPartitions {
         if self.count < 1 {
             return Err(Usage("a topic never has fewer partitions than before".to_owned()).into());
         }
-        let mut client = self.target.connect()?;
-        let now = block_on(client.topic(&self.topic))?.partitions.len();
-        let count = i32::try_from(now)
-            .unwrap_or(i32::MAX)
-            .saturating_add(self.count);
-        Ok(block_on(client.add_partitions(
-            &self.topic,
-            count,
-            self.dry_run,
-        ))?)
+        self.question.change(&self.topic, |target| {
+            let mut client = target.connect()?;
+            let now = block_on(client.topic(&self.topic))?.partitions.len();
+            let count = i32::try_from(now)
+                .unwrap_or(i32::MAX)
+                .saturating_add(self.count);
+            block_on(client.add_partitions(&self.topic, count, self.dry_run))?;
+            Ok(!self.dry_run)
+        })
     }
 }
 

@@ -12,7 +12,7 @@ use tailwater_client::security::{ITERATIONS_GOOD, Scram};
 
 use super::output::{Column, Question};
 use super::plan::Execute;
-use super::target::Target;
+
 use super::{Usage, credentials};
 
 /// What to do with users.
@@ -32,7 +32,7 @@ pub(crate) enum Users {
         #[command(flatten)]
         execute: Execute,
         #[command(flatten)]
-        target: Target,
+        question: Question,
     },
 }
 
@@ -47,7 +47,7 @@ pub(crate) struct Add {
     #[arg(long, default_value_t = ITERATIONS_GOOD)]
     iterations: i32,
     #[command(flatten)]
-    target: Target,
+    question: Question,
 }
 
 const COLUMNS: [Column; 3] = [
@@ -76,7 +76,7 @@ impl Users {
                 });
                 answered.map(|_| ())
             }
-            Users::Add(add) => {
+            Users::Add(add) => add.question.change(&add.name, |target| {
                 let password = match &add.password {
                     Some(place) => credentials::secret(place)?,
                     None => asked(&add.name)?,
@@ -84,15 +84,16 @@ impl Users {
                 if password.0.is_empty() {
                     return Err(Usage("an empty password is none".to_owned()).into());
                 }
-                let mut client = add.target.connect()?;
+                let mut client = target.connect()?;
                 let set = client.set_password(&add.name, &password, &Scram::ALL, add.iterations);
-                Ok(block_on(set)?)
-            }
+                block_on(set)?;
+                Ok(true)
+            }),
             Users::Remove {
                 name,
                 execute,
-                target,
-            } => {
+                question,
+            } => question.change(name, |target| {
                 let mut client = target.connect()?;
                 let all = block_on(client.credentials())?;
                 let own = all.into_iter().filter(|of| of.user == *name);
@@ -100,11 +101,12 @@ impl Users {
                 if own.is_empty() {
                     bail!("there is no user {name}");
                 }
-                if execute.is_meant() {
+                let is_meant = execute.is_meant();
+                if is_meant {
                     block_on(client.forget_password(name, &own))?;
                 }
-                Ok(())
-            }
+                Ok(is_meant)
+            }),
         }
     }
 }

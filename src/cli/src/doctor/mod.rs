@@ -74,11 +74,25 @@ pub(crate) struct Probes {
 }
 
 /// Looks at everything for a broker that would be started so. Problems are an error, so that scripts see.
-pub(crate) fn doctor(line: &CommandLine, json: bool, client: Option<&Path>) -> Result<(), String> {
+pub(crate) fn doctor(
+    line: &CommandLine,
+    secure: bool,
+    json: bool,
+    client: Option<&Path>,
+) -> Result<(), String> {
     let sentence = |error: crate::settings::SettingsError| error.to_string();
     let settings = boot::settings(line).map_err(sentence)?;
     let config = boot::server_config(&settings).map_err(sentence)?;
-    let asked = Asked::of(&config, &settings);
+    let mut asked = Asked::of(&config, &settings);
+    if secure {
+        asked
+            .doors
+            .iter_mut()
+            .for_each(|door| door.is_guarded = true);
+        asked
+            .keys
+            .extend(crate::secure::key_files(&config.data_dir));
+    }
     let mut findings = examine(&System::this(), &asked, &Probes::tried(&asked));
     if let Some(client) = client {
         findings.push(access::passwords(client)?);

@@ -3,7 +3,7 @@
 mod filter;
 mod format;
 
-use std::io::{BufWriter, IsTerminal, Write as _};
+use std::io::{BufWriter, Write as _};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -25,6 +25,7 @@ use format::Template;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Format {
     /// Values, one a line
+    #[value(alias = "table")]
     Text,
     /// One array of objects
     Json,
@@ -195,7 +196,7 @@ impl Consume {
         }
         printer.out.flush()?;
         let is_end = printer.left != Some(0) && !self.follow;
-        if is_end && std::io::stderr().is_terminal() {
+        if is_end {
             eprintln!(
                 "{} records, up to what was there; --follow waits for more",
                 printer.printed
