@@ -14,6 +14,8 @@ use crate::{Address, Config, Error, Login, Runtime, Stream};
 
 /// Beyond this a frame's buffer grows by what has come, not by what is announced.
 const STEP_BYTES: usize = 16 << 20;
+/// A large answer's buffer is a multiple of this, so that the next answer fits as a rule.
+const LARGE_BYTES: usize = 1 << 20;
 
 /// A connection to a broker whose versions are known.
 #[derive(Debug)]
@@ -28,6 +30,9 @@ pub struct Connection<S> {
     correlation: i32,
     /// Those that wait for their answers.
     sent: VecDeque<Sent>,
+    /// What the last answer lay in, if that was a large one: [`STEP_BYTES`] at most.
+    spare: Bytes,
+
     /// Who the client is, and when it has to say so again.
     login: Option<(Login, Option<Duration>)>,
 }
@@ -98,6 +103,7 @@ impl<S: Stream> Connection<S> {
             answer_bytes_max: config.answer_bytes_max,
             answer_max: config.answer_max,
             served: Vec::new(),
+            spare: Bytes::new(),
             correlation: 0,
             sent: VecDeque::new(),
             login: None,
@@ -279,14 +285,24 @@ impl<S: Stream> Connection<S> {
                 _ => format!("it begins with {:?}", String::from_utf8_lossy(&length)),
             },
         })?;
-        let mut frame = Vec::new();
+        let spare = std::mem::take(&mut self.spare);
+        if (LARGE_BYTES..=STEP_BYTES).contains(&announced) {
+            // New memory costs more than receiving into it: the kernel clears it page by page.
+            let free = spare.try_into_mut().ok().filter(|it| it.len() >= announced);
+            let mut buffer =
+                free.unwrap_or_else(|| BytesMut::zeroed(announced.next_multiple_of(LARGE_BYTES)));
+            self.fill(&mut buffer[..announced], at_most).await?;
+            self.spare = buffer.freeze();
+            return Ok(self.spare.slice(..announced));
+        }
+        let mut frame = BytesMut::new();
         while frame.len() < announced {
             let arrived = frame.len();
             let grown = announced.min((arrived * 2).max(STEP_BYTES));
             frame.resize(grown, 0);
             self.fill(&mut frame[arrived..], at_most).await?;
         }
-        Ok(Bytes::from(frame))
+        Ok(frame.freeze())
     }
 
     async fn fill(&mut self, mut into: &mut [u8], at_most: Duration) -> Result<(), Error> {
