@@ -1,4 +1,4 @@
-//! What the parts of a shadow tell each other across shards. Each value has one writer, who replaces it as a
+//! What the parts of a shadow tell each other across shards. Whoever writes a value replaces it as a
 //! whole; a lock is held for the copy of a pointer, and never on the way of a record.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_broker::Replica;
+use tailwater_broker::{Back, Replica};
 use tailwater_client::Topic;
 use tailwater_shards::{Instant, now, wall_clock_ms};
 use uuid::Uuid;
@@ -162,6 +162,11 @@ impl Follower {
         self.state.borrow().has_gaps || self.replica.is_compacted()
     }
 
+    /// How to get back to a source whose `epoch` ends at `end`. Gaps tell of compaction where configurations are hidden.
+    pub(crate) fn way_back(&self, epoch: i32, end: i64) -> Back {
+        self.replica.way_back(epoch, end, self.may_have_gaps())
+    }
+
     pub(crate) fn has_agreed_with(&self, leader: Leader) -> bool {
         self.state.borrow().agreed_with == Some(leader)
     }
@@ -180,14 +185,16 @@ impl Follower {
         }
     }
 
-    /// Whether it has records, and has been behind for so long that a source which compacts may have removed
+    /// A copy from the start is not judged by when an earlier one had caught up.
+    pub(crate) fn begin_anew(&self) {
+        self.state.borrow_mut().caught_up_ms = None;
+    }
+
+    /// Whether it had caught up, and has since been behind for so long that a source which compacts may have removed
     /// tombstones and ends of transactions that it has not seen.
     pub(crate) fn may_miss_tombstones(&self) -> bool {
-        let mut state = self.state.borrow_mut();
-        if self.replica.log_start() == self.replica.end() {
-            state.caught_up_ms = None;
-        }
-        state
+        self.state
+            .borrow()
             .caught_up_ms
             .is_some_and(|at| wall_clock_ms() - at > self.replica.delete_retention_ms())
     }

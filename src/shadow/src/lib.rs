@@ -43,7 +43,7 @@ pub struct Shadow {
 }
 
 impl Shadow {
-    /// For so many shards, whose fetches ask for `shard_bytes_max` each at most.
+    /// For so many shards. The fetches of one together ask for `shard_bytes_max` at most.
     pub fn new(config: ShadowConfig, shards: u16, shard_bytes_max: u64) -> Arc<Self> {
         Arc::new(Self {
             pace: Pace::new(config.bytes_per_s),

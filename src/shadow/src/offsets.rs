@@ -40,7 +40,7 @@ struct Copied {
 #[derive(Debug, Clone, Copy)]
 struct Seen {
     there: i64,
-    copied: i64,
+    clamped: i64,
 }
 
 impl Seen {
@@ -52,13 +52,13 @@ impl Seen {
         copied: Copied,
         had_members: bool,
     ) -> bool {
-        let is_ahead = here.is_none_or(|here| self.copied > here);
+        let is_ahead = here.is_none_or(|here| self.clamped > here);
         if copied.is_promoted {
-            return is_ahead && before.is_none_or(|before| self.copied > before.copied);
+            return is_ahead && before.is_none_or(|before| self.clamped > before.clamped);
         }
         // Nobody knows what the source did before the first look: only members here explain an offset beyond its.
         let went_back = before.map_or(!had_members, |before| self.there < before.there);
-        is_ahead || (went_back && here != Some(self.copied))
+        is_ahead || (went_back && here != Some(self.clamped))
     }
 }
 
@@ -132,7 +132,7 @@ impl Offsets {
         let settled = if problem.is_none() {
             promoted.clone()
         } else {
-            BTreeSet::new()
+            &told.load().settled & promoted
         };
         told.store(GroupFindings {
             count: self.seen.len(),
@@ -162,7 +162,7 @@ impl Offsets {
         let (copied, mut outcome) = (self.copied(topics).await, Ok(()));
         for group in names {
             let taken = match client.commits(&group).await {
-                Ok(commits) => self.take(&group, commits, &copied).await,
+                Ok(commits) => self.copy_commits(&group, commits, &copied).await,
                 Err(error) => Err(error.into()),
             };
             outcome = outcome.and(taken);
@@ -216,7 +216,7 @@ impl Offsets {
             .collect()
     }
 
-    async fn take(
+    async fn copy_commits(
         &mut self,
         group: &str,
         mut commits: BTreeMap<Partition, Commit>,
@@ -238,7 +238,7 @@ impl Offsets {
             let copied @ Copied { end, .. } = copied[&partition];
             let seen = Seen {
                 there: commit.offset,
-                copied: commit.offset.min(end),
+                clamped: commit.offset.min(end),
             };
             let before = self
                 .seen
@@ -253,7 +253,7 @@ impl Offsets {
                 due.push(OffsetToCommit {
                     topic: TopicRef::Name(Arc::clone(&partition.0)),
                     partition: partition.1,
-                    offset: seen.copied,
+                    offset: seen.clamped,
                     // A client waits for the epoch that it finds with its offset.
                     leader_epoch: if seen.there <= end
                         && self.knows(&partition, commit.leader_epoch)
@@ -380,7 +380,7 @@ mod tests {
     fn at(offset: i64) -> Seen {
         Seen {
             there: offset,
-            copied: offset,
+            clamped: offset,
         }
     }
 

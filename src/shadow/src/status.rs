@@ -94,7 +94,7 @@ impl Status {
             status.source = Some(shadow.config.source_name());
             status.groups = shadow.config.groups.as_ref().map(|_| groups.count);
             status.groups_problem.clone_from(&groups.problem);
-            status.take(findings);
+            status.add_findings(findings);
         }
         status
     }
@@ -109,7 +109,7 @@ impl Status {
         self.source.is_some() && self.topics.iter().all(is_told)
     }
 
-    fn take(&mut self, findings: &Findings) {
+    fn add_findings(&mut self, findings: &Findings) {
         self.problem = findings.problem.as_ref().map(ToString::to_string);
         for topic in self
             .topics

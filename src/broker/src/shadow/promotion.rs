@@ -96,7 +96,7 @@ pub(crate) async fn hand_over(
             wait().await?;
         }
         // Another promotion may have ended meanwhile: what is open now is a client's.
-        let Some(copied) = partition
+        let Some(source_epoch) = partition
             .topic()
             .shadow()
             .map(|origin| origin.epoch(tp.partition))
@@ -104,7 +104,7 @@ pub(crate) async fn hand_over(
             return Ok(Vec::new());
         };
         let epoch = broker.leader_epoch(&topic, tp.partition);
-        handovers.push((tp.partition, lead(&partition, copied, epoch)?));
+        handovers.push((tp.partition, lead(&partition, source_epoch, epoch)?));
     }
     // Only a checkpoint says which producers are forgotten.
     while !broker.storage.checkpoint_now().await? {
@@ -113,8 +113,8 @@ pub(crate) async fn hand_over(
     Ok(handovers)
 }
 
-/// Makes a partition its own leader in `epoch`, which has copied up to the epoch `copied`.
-fn lead(partition: &Partition, copied: i32, epoch: i32) -> Result<Handover, BrokerError> {
+/// Makes a partition its own leader in `epoch`, which has copied up to `source_epoch`.
+fn lead(partition: &Partition, source_epoch: i32, epoch: i32) -> Result<Handover, BrokerError> {
     let log = partition.log();
     let end = log.appended_end().0;
     if log.health().is_err() {
@@ -125,7 +125,9 @@ fn lead(partition: &Partition, copied: i32, epoch: i32) -> Result<Handover, Brok
         });
     }
     log.begin_epoch(epoch)?;
-    let offset = log.epoch_end(copied, end).map_or(end, |(_, offset)| offset);
+    let offset = log
+        .epoch_end(source_epoch, end)
+        .map_or(end, |(_, offset)| offset);
     // Their coordinator is the source's, and never writes here.
     let aborts = partition.producers().aborts();
     for abort in &aborts {
@@ -137,6 +139,7 @@ fn lead(partition: &Partition, copied: i32, epoch: i32) -> Result<Handover, Brok
         .forget_ids_from(PRODUCER_IDS_OF_GENERATION);
     Ok(Handover {
         offset,
-        aborted: i32::try_from(aborts.len()).unwrap_or(i32::MAX),
+        // Only markers lie beyond, also those of an attempt that was cut short.
+        aborted: i32::try_from(log.appended_end().0 - offset).unwrap_or(i32::MAX),
     })
 }

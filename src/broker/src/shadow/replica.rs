@@ -65,6 +65,11 @@ impl Replica {
         self.partition.ends().appended.0
     }
 
+    /// Whether it has no records.
+    pub fn is_empty(&self) -> bool {
+        self.log_start() == self.end()
+    }
+
     /// Below this offset all is durable, and readers get it.
     pub fn high_watermark(&self) -> i64 {
         self.partition.high_watermark().0
@@ -85,15 +90,15 @@ impl Replica {
         self.partition.log().last_epoch().unwrap_or(-1)
     }
 
-    /// How to get back to a source whose `epoch` ends at `end` (KIP-279).
-    pub fn way_back(&self, epoch: i32, end: i64) -> Back {
+    /// How to get back to a source whose `epoch` ends at `end` (KIP-279), and which may compact or not.
+    pub fn way_back(&self, epoch: i32, end: i64, source_compacts: bool) -> Back {
         let log = self.partition.log();
         let (own_epoch, own_end) = log
             .epoch_end(epoch, self.end())
             .unwrap_or((epoch, self.end()));
         let offset = own_end.min(end);
         // Records that go may have been the reason for compaction, here or there, to remove some that stay.
-        if offset < log.cleaned_end() || (offset < self.end() && self.is_compacted()) {
+        if offset < log.cleaned_end() || (offset < self.end() && source_compacts) {
             Back::RestartAt(offset.min(self.log_start()))
         } else if own_epoch < epoch {
             Back::StepTo(offset)

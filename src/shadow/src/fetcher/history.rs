@@ -1,5 +1,5 @@
 //! A source that does not go on where the copy ends: it has lost records in an election, or has deleted records that
-//! were not copied yet. The rules are those of Kafka's `AbstractFetcherThread`.
+//! were not copied yet. The rules are those of Kafka's `AbstractFetcherThread`, but for sources without topic ids.
 
 use tailwater_broker::{Back, error_code};
 use tailwater_client::kafka_protocol::messages::fetch_response::PartitionData;
@@ -33,7 +33,7 @@ type Asked<T> = Result<Result<T, Problem>, Error>;
 /// Whether the answer's records, if it has any, are to follow the copy's.
 pub(super) fn goes_on(ask: &Ask, answer: &PartitionData) -> bool {
     // A new leader may have records that the old one had deleted. A copy without any can take them.
-    let is_empty = ask.follower.replica.log_start() == ask.position.offset;
+    let is_empty = ask.follower.replica.is_empty();
     let begins_late = is_empty && (0..ask.position.offset).contains(&answer.log_start_offset);
     answer.error_code == error_code::NONE && answer.diverging_epoch.end_offset < 0 && !begins_late
 }
@@ -44,23 +44,23 @@ pub(super) async fn way_back(
     ask: &Ask,
     answer: &PartitionData,
 ) -> Asked<Back> {
-    let (replica, parting) = (&ask.follower.replica, &answer.diverging_epoch);
+    let (follower, parting) = (&ask.follower, &answer.diverging_epoch);
     match answer.error_code {
         error_code::NONE if parting.end_offset >= 0 => {
-            Ok(Ok(replica.way_back(parting.epoch, parting.end_offset)))
+            Ok(Ok(follower.way_back(parting.epoch, parting.end_offset)))
         }
         error_code::NONE => Ok(Ok(Back::RestartAt(answer.log_start_offset))),
         error_code::OFFSET_OUT_OF_RANGE => {
             let start = list_offset(connection, ask, EARLIEST).await?;
             let end = list_offset(connection, ask, LATEST).await?;
             // Without ids a log that has become shorter may be that of another topic.
-            let is_other = ask.follower.source_id.is_nil();
-            Ok(
-                start.and_then(|start| match start > ask.position.offset || is_other {
+            let may_be_other_topic = follower.source_id.is_nil();
+            Ok(start.and_then(
+                |start| match start > ask.position.offset || may_be_other_topic {
                     true => Ok(Back::RestartAt(start)),
-                    false => Ok(replica.way_back(ask.position.last_epoch, end?)),
-                }),
-            )
+                    false => Ok(follower.way_back(ask.position.last_epoch, end?)),
+                },
+            ))
         }
         code => Ok(Err(Problem::of_code(code))),
     }
@@ -99,7 +99,7 @@ pub(super) async fn compare(connection: &mut Connection<Stream>, ask: &Ask) -> A
             Some(end) if end.end_offset >= 0 => {
                 let parts =
                     end.leader_epoch < position.last_epoch || end.end_offset < position.offset;
-                Ok(parts.then(|| follower.replica.way_back(end.leader_epoch, end.end_offset)))
+                Ok(parts.then(|| follower.way_back(end.leader_epoch, end.end_offset)))
             }
             _ => Err(Problem::OtherHistory(position.offset)),
         },
@@ -110,7 +110,7 @@ pub(super) async fn compare(connection: &mut Connection<Stream>, ask: &Ask) -> A
 pub(super) async fn go_back(ask: &Ask, back: Back) -> Result<(), Problem> {
     let Ask { follower, position } = ask;
     let replica = &follower.replica;
-    let had_records = replica.log_start() < position.offset;
+    let had_records = !replica.is_empty();
     replica.go_back(back, position.leader.epoch).await?;
     let (before, after) = (position.offset, replica.end());
     if (after, replica.last_epoch()) == (before, position.last_epoch) {

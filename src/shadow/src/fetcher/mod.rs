@@ -130,7 +130,7 @@ impl Fetcher {
             .sum();
         // An answer that is throttled leaves out partitions with news, too.
         let is_complete = self.session.is_incremental() && throttle.is_zero();
-        self.take(connection, asks, &answers, is_complete, asked_at)
+        self.handle_answers(connection, asks, &answers, is_complete, asked_at)
             .await?;
         drop(response);
         self.shard.shadow.pace.pay(bytes).await;
@@ -172,7 +172,7 @@ impl Fetcher {
     }
 
     /// `is_complete`: a partition without an answer has no news.
-    async fn take(
+    async fn handle_answers(
         &mut self,
         connection: &mut Connection<Stream>,
         asks: &[Ask],
@@ -292,7 +292,7 @@ impl<'a> Delivery<'a> {
         let expected = Expected {
             position: *position,
             source,
-            is_empty: follower.replica.log_start() == position.offset,
+            is_empty: follower.replica.is_empty(),
             may_have_gaps: follower.may_have_gaps(),
         };
         let records = answer.records.clone().unwrap_or_default();
@@ -323,7 +323,9 @@ impl<'a> Delivery<'a> {
         let (follower, replica) = (&self.ask.follower, &self.ask.follower.replica);
         // First, so that a full disk gets the room that the source's retention makes.
         replica.advance_log_start(self.source.log_start)?;
-        if follower.may_miss_tombstones() && vet::are_cleaned(&self.batches, replica.end()) {
+        if replica.is_empty() {
+            follower.begin_anew();
+        } else if follower.may_miss_tombstones() && vet::are_cleaned(&self.batches, replica.end()) {
             tracing::warn!(topic = %follower.topic, partition = follower.index(), "shadow: it was behind for longer than delete.retention.ms, and is copied again");
             return Ok(replica
                 .go_back(

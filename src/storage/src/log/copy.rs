@@ -9,7 +9,7 @@ use crate::wal::Ticket;
 use crate::wal::gather::{Item, Mark, Stamp};
 
 impl Log {
-    /// Appends a batch of another log byte for byte, durably. It may leave a gap after the log's end.
+    /// Appends a batch of another log byte for byte; it is durable when its commit is. It may leave a gap after the log's end.
     ///
     /// # Errors
     /// As of [`Log::append`], and [`StorageError::Misplaced`] for a batch that begins below the end or is of an

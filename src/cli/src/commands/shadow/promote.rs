@@ -66,13 +66,19 @@ impl Promote {
                 &[ConfigChange::Reset(SOURCE_CONFIG.to_owned())],
                 false,
             ))?;
-            if of.state == TopicState::Following
+            if of.state == TopicState::Paused {
+                eprintln!(
+                    "promoted although {} was not being copied, nor its groups' offsets",
+                    of.topic
+                );
+            } else if of.state == TopicState::Following
                 && let Some(why) = why_not_caught_up(of)
             {
                 eprintln!("promoted although {why}");
             }
         }
         if before.groups.is_some() {
+            left.retain(|of| of.state != TopicState::Paused);
             wait_for_offsets(client, &left)?;
         }
         let mut rows = Vec::new();
