@@ -303,6 +303,10 @@ pub(crate) enum Event {
         transaction: u64,
     },
     TransactionsRead(Box<TransactionsRead>),
+    /// A reader of transactions has the answer to a fetch of a whole partition.
+    PartitionScanned {
+        took_ns: u64,
+    },
     /// Something rotted while the machine was off.
     Rotted(Rotten),
     /// It is as it was.

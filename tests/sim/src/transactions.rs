@@ -147,7 +147,7 @@ pub(crate) async fn read_all(broker: &Broker, world: &Rc<Shared>, waits: bool) {
         read.partitions.clear();
         read.is_settled = true;
         for partition in 0..topic.partitions {
-            let Some(found) = committed(broker, (topic.id, partition)).await else {
+            let Some(found) = committed(broker, world, (topic.id, partition)).await else {
                 return;
             };
             read.is_settled &= found.is_settled;
@@ -168,12 +168,16 @@ pub(crate) async fn read_all(broker: &Broker, world: &Rc<Shared>, waits: bool) {
 }
 
 /// Reads a partition as a consumer of `read_committed` does. `None`: it cannot be read.
-async fn committed(broker: &Broker, tp: Tp) -> Option<Committed> {
+async fn committed(broker: &Broker, world: &Shared, tp: Tp) -> Option<Committed> {
     let mut records = Vec::new();
     let mut from = 0;
     loop {
         let request = request(&[(tp, from, -1)], 1 << 20, 0, Isolation::ReadCommitted);
+        let began_ns = tailwater_shards::now().as_nanos();
         let outcome = broker.fetch(request).await;
+        world.tell(Event::PartitionScanned {
+            took_ns: tailwater_shards::now().as_nanos() - began_ns,
+        });
         let part = outcome.partitions.first()?;
         if part.error.is_some() {
             return None;

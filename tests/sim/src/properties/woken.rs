@@ -67,6 +67,12 @@ impl Property for Woken {
                     ));
                 }
             }
+            // After a start this is hundreds of reads of the WAL, during which it may hold all memory for replies.
+            Event::PartitionScanned { took_ns } => {
+                for parked in self.parked.values_mut() {
+                    parked.due_ns += took_ns;
+                }
+            }
             Event::Ended { .. } => self.parked.clear(),
             _ => {}
         }
