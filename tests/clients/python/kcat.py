@@ -5,6 +5,7 @@ import subprocess
 import sys
 
 from common import ACKS, CODECS, OFFSET, RUN, TIMED, report, secured
+from waiting import wait_until
 
 BOOTSTRAP = sys.argv[1]
 SECURED = [word for key, value in secured().items() for word in ("-X", f"{key}={value}")]
@@ -41,6 +42,9 @@ def cell(codec, acks):
         produce = ["-P", "-t", topic, "-p", "0", "-K", "\t", "-H", "trace=a", "-H", "trace=b"]
         options = ["-X", f"compression.codec={codec}", "-X", f"acks={acks}", "-X", "batch.num.messages=8"]
         kcat(*produce, *options, input="\n".join(LINES) + "\n")
+        if acks != "all":
+            # Consumers see a record once it is durable, and only acks=all waits for that.
+            wait_until("all lines can be read", lambda: len(read(topic, "beginning")) >= len(LINES))
         everything = read(topic, "beginning")
         compare(everything, 0)
         compare(read(topic, str(OFFSET)), OFFSET)
