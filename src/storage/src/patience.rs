@@ -9,7 +9,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tailwater_shards::{File, IoClass, sleep};
+use tailwater_shards::{BLOCK_BYTES, File, IoClass, OpenOptions, sleep};
+
+use crate::error::StorageError;
+use crate::fields::blocks;
 
 /// Before the second try and the third.
 const PAUSES: [Duration; 2] = [Duration::from_millis(5), Duration::from_millis(50)];
@@ -47,4 +50,41 @@ impl Patience {
             sleep(pause).await;
         }
     }
+}
+
+/// A whole small file; blocks that stay unreadable come back as zeros.
+pub(crate) async fn read_whole(path: &Path) -> Result<Bytes, StorageError> {
+    let options = OpenOptions {
+        create_new: false,
+        write: false,
+    };
+    let file = File::open(path, options)
+        .await
+        .map_err(StorageError::io("cannot open", path))?;
+    let size = file
+        .size()
+        .await
+        .map_err(StorageError::io("cannot measure", path))?;
+    let size = usize::try_from(size).expect("64-bit addresses");
+    let whole = if size == 0 {
+        Ok(Bytes::new())
+    } else {
+        file.read(IoClass::Maintenance, 0, blocks(size)).await
+    };
+    let bytes = match whole {
+        Ok(bytes) => bytes,
+        Err(_) => {
+            let mut patience = Patience::default();
+            let mut bytes = Vec::with_capacity(size);
+            while bytes.len() < size {
+                let at = bytes.len();
+                let block = patience.read(&file, path, at as u64, BLOCK_BYTES).await;
+                bytes.extend_from_slice(&block.unwrap_or_default());
+                bytes.resize((at + BLOCK_BYTES).min(size), 0);
+            }
+            bytes.into()
+        }
+    };
+    file.close().await;
+    Ok(bytes)
 }

@@ -20,14 +20,16 @@ use crate::config::{LogConfig, StorageConfig};
 use crate::disk_room::DiskRoom;
 use crate::error::StorageError;
 use crate::ids::{Generation, TopicPartition};
-use crate::log::{Found, Log, Place, Run, SegmentRecord};
+use crate::log::{Found, Log, Run, SegmentRecord};
 use crate::recovery::{Handoff, OldFileInfo, SeedLog, ShardSeed};
 use crate::segment::Segment;
 use crate::segment::cache::ReadCache;
 use crate::steps::Step;
 use crate::wal::file::WalFile;
+use crate::wal::ring::HURRY_FROM_PERCENT;
+use crate::wal::tenant::WalPosition;
 use crate::wal::{CommitTimes, Reached, Ticket, Wal};
-use crate::write_behind::{HURRY_FROM_PERCENT, WRITERS};
+use crate::write_behind::WRITERS;
 
 /// How long each step of a clean shutdown may take; what is not done by then the WAL has.
 const SHUTDOWN_STEP: Duration = Duration::from_millis(200);
@@ -509,7 +511,7 @@ fn found(seed: SeedLog, old: &[Rc<WalFile>]) -> Found {
     let runs = seed.runs.into_iter().map(|run| Run {
         span: run.span,
         len: run.len,
-        place: Place {
+        place: WalPosition {
             file: Rc::clone(&old[run.file]),
             position: run.position,
         },

@@ -8,11 +8,11 @@ use tailwater_record::{BatchHeader, HEADER_BYTES, crc_is_valid};
 use tailwater_shards::{BLOCK_BYTES, File, IoClass, OpenOptions, dir};
 use uuid::Uuid;
 
-use crate::checkpoint::reader::read_whole;
 use crate::config::StorageConfig;
 use crate::error::{Corrupt, StorageError};
 use crate::ids::TopicPartition;
 use crate::log::{SegmentRecord, read_aborted};
+use crate::patience::read_whole;
 use crate::recovery::{KnownTopics, MetadataReplay, SeedLog, TopicEra, inspect};
 use crate::segment::index::{CHANGED_CHUNK, MemIndex};
 use crate::segment::{aborted_path, index_path, log_path};

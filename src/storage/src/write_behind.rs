@@ -23,13 +23,9 @@ use crate::storage::Shared;
 use crate::wal::file::{WalFile, WalName};
 use crate::wal::format::ENTRY_HEADER_BYTES;
 use crate::wal::gather::{CarryGroup, CarryItem, Span};
-use crate::wal::ring::FREEING_PART;
+use crate::wal::ring::{FREE_FROM_PERCENT, FREEING_PART, HURRY_FROM_PERCENT};
 use crate::wal::witness;
 
-/// From this part of what appends may take of the WAL on, files are freed.
-pub(crate) const FREE_FROM_PERCENT: u64 = 50;
-/// From here on, without letting others run in between.
-pub(crate) const HURRY_FROM_PERCENT: u64 = 75;
 /// The most that carried runs are joined to.
 const CARRY_BYTES_MAX: u64 = 64 << 10;
 /// How much is handed to the WAL for carrying before it is waited for: it is memory.
@@ -309,7 +305,7 @@ async fn carry_item(
         ..first.span
     };
     Ok(Some(CarryItem {
-        log: log.clone(),
+        log: log.tenant(),
         span,
         pieces,
         group: Rc::clone(group),

@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use tailwater_shards::{BLOCK_BYTES, File, IoClass, OpenOptions, dir};
+use tailwater_shards::{BLOCK_BYTES, dir};
 use uuid::Uuid;
 
 use super::format::{GROUP_HEADER_BYTES, Group, GroupHeader};
 use super::writer::{directory, file_name, number};
 use crate::error::StorageError;
-use crate::fields::{Reader, blocks};
+use crate::fields::Reader;
 use crate::file_header::{FileHeader, HeaderProblem, Kind};
 use crate::ids::Generation;
-use crate::patience::Patience;
+use crate::patience::read_whole;
 
 /// The groups of one file that counts, oldest first; the first names every partition.
 #[derive(Debug)]
@@ -194,41 +194,4 @@ fn group_at(bytes: &Bytes, at: usize, counter: u64, seq: u64) -> Option<(Group, 
     let group = Group::decode(&header, rest)?;
     debug_assert!(header.total() >= GROUP_HEADER_BYTES);
     Some((group, at + header.total()))
-}
-
-/// A whole small file; blocks that stay unreadable come back as zeros.
-pub(crate) async fn read_whole(path: &Path) -> Result<Bytes, StorageError> {
-    let options = OpenOptions {
-        create_new: false,
-        write: false,
-    };
-    let file = File::open(path, options)
-        .await
-        .map_err(StorageError::io("cannot open", path))?;
-    let size = file
-        .size()
-        .await
-        .map_err(StorageError::io("cannot measure", path))?;
-    let size = usize::try_from(size).expect("64-bit addresses");
-    let whole = if size == 0 {
-        Ok(Bytes::new())
-    } else {
-        file.read(IoClass::Maintenance, 0, blocks(size)).await
-    };
-    let bytes = match whole {
-        Ok(bytes) => bytes,
-        Err(_) => {
-            let mut patience = Patience::default();
-            let mut bytes = Vec::with_capacity(size);
-            while bytes.len() < size {
-                let at = bytes.len();
-                let block = patience.read(&file, path, at as u64, BLOCK_BYTES).await;
-                bytes.extend_from_slice(&block.unwrap_or_default());
-                bytes.resize((at + BLOCK_BYTES).min(size), 0);
-            }
-            bytes.into()
-        }
-    };
-    file.close().await;
-    Ok(bytes)
 }

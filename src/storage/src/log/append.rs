@@ -81,7 +81,7 @@ impl Log {
         };
         let ticket = shared.wal.push(
             Item::Batch {
-                log: self.clone(),
+                log: self.tenant(),
                 body: batch,
                 span,
                 stamp,

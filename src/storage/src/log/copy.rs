@@ -57,7 +57,7 @@ impl Log {
         self.inner.leader_epoch.set(epoch);
         self.inner.state.borrow_mut().epochs.begin(epoch, offset);
         self.mark_changed();
-        let (log, mark) = (self.clone(), Mark::EpochStart(epoch));
+        let (log, mark) = (self.tenant(), Mark::EpochStart(epoch));
         Ok(shared.wal.push(Item::Mark { log, mark, offset }, None))
     }
 

@@ -19,6 +19,7 @@ mod read;
 mod record;
 mod retention;
 mod tail;
+mod tenant;
 mod timestamps;
 mod truncate;
 mod types;
@@ -35,7 +36,7 @@ pub(crate) use self::behind::WriteBehind;
 pub(crate) use self::compact::{CleanSource, Doomed};
 pub(crate) use self::epochs::Epochs;
 pub(crate) use self::record::{PartitionRecord, SegmentRecord};
-pub(crate) use self::tail::{Place, Run, Tail};
+pub(crate) use self::tail::Tail;
 pub use self::types::{Appended, BatchSummary, Read, RecoveredProducers, Sync, TimestampHit};
 use crate::config::LogConfig;
 use crate::error::{Corrupt, StorageError};
@@ -44,9 +45,9 @@ use crate::offsets::{AppendedEnd, DurableEnd, WrittenEnd};
 use crate::segment::Segment;
 use crate::storage::Shared;
 use crate::wal::Ticket;
-use crate::wal::commit::PlannedEntry;
-use crate::wal::format::{EntryHeader, EntryKind};
-use crate::wal::gather::{Item, Mark, Span};
+use crate::wal::gather::{Item, Mark};
+pub(crate) use crate::wal::tenant::Run;
+use crate::wal::tenant::Tenant;
 
 /// A partition's log. Cloning gives another handle to the same log.
 #[derive(Clone)]
@@ -114,14 +115,6 @@ struct Producers {
     snapshot: Option<Rc<dyn Fn() -> Bytes>>,
     last_batches: Option<compact::LastBatches>,
     stable_end: Option<Rc<dyn Fn() -> i64>>,
-}
-
-/// A run that a commit has taken.
-pub(crate) struct NewRun<'a> {
-    pub(crate) header: &'a EntryHeader,
-    pub(crate) place: Place,
-    pub(crate) lsn: u64,
-    pub(crate) mem: Bytes,
 }
 
 /// What recovery found of a log.
@@ -281,10 +274,12 @@ impl Log {
     }
 
     pub(crate) fn observe(&self) {
-        let observer = self.inner.observer.borrow().clone();
-        if let Some(observer) = observer {
-            observer();
-        }
+        self.inner.observe();
+    }
+
+    /// This log as the WAL knows it.
+    pub(crate) fn tenant(&self) -> Rc<dyn Tenant> {
+        self.inner.clone()
     }
 
     /// Bytes of all records between the start of the first segment and the appended end.
@@ -384,12 +379,6 @@ impl Log {
         self.inner.outstanding.get()
     }
 
-    fn add_outstanding(&self, bytes: u64) {
-        self.inner
-            .outstanding
-            .set(self.inner.outstanding.get() + bytes);
-    }
-
     fn sub_outstanding(&self, bytes: u64) {
         self.inner
             .outstanding
@@ -407,84 +396,6 @@ impl Log {
 
     pub(crate) fn clear_changed(&self) {
         self.inner.changed.set(false);
-    }
-
-    // What the WAL tells a log.
-
-    /// The run in the plan that the span continues, if there is one.
-    pub(crate) fn entry_in_plan(&self, entries: &[PlannedEntry], span: &Span) -> Option<usize> {
-        let index = self.inner.entry_in_plan.get();
-        let header = &entries.get(index)?.header;
-        let continues = header.kind == EntryKind::Run
-            && header.tp == self.inner.tp
-            && header.end == span.base
-            && header.segment == span.segment;
-        continues.then_some(index)
-    }
-
-    pub(crate) fn set_entry_in_plan(&self, index: usize) {
-        self.inner.entry_in_plan.set(index);
-    }
-
-    pub(crate) fn place_run(&self, run: NewRun<'_>) {
-        let header = run.header;
-        let run = Run {
-            span: Span::of(header),
-            len: header.body_len,
-            place: run.place,
-            lsn: run.lsn,
-            mem: Some(run.mem),
-            in_segment: false,
-        };
-        self.inner.state.borrow_mut().tail.push(run);
-    }
-
-    pub(crate) fn set_written(&self, end: i64) {
-        assert!(end >= self.inner.written.get() && end <= self.inner.appended.get());
-        self.inner.written.set(end);
-    }
-
-    pub(crate) fn set_durable(&self, end: i64, bytes: u64, ticket: Ticket) {
-        assert!(end >= self.inner.durable.get() && end <= self.inner.written.get());
-        self.inner.durable.set(end);
-        self.inner.cached_unsynced.set(0);
-        self.add_outstanding(bytes);
-        {
-            let mut state = self.inner.state.borrow_mut();
-            while state.tickets.front().is_some_and(|(_, had)| *had <= ticket) {
-                state.tickets.pop_front();
-            }
-            if state.tickets.is_empty() && state.tickets.capacity() > 8 {
-                state.tickets.shrink_to(0);
-            }
-        }
-        if let Some(shared) = self.inner.shared.upgrade()
-            && self.is_far_behind()
-        {
-            shared.behind.borrow_mut().insert(self.inner.tp);
-            shared.wal.behind.notify_one();
-        }
-    }
-
-    pub(crate) fn set_durable_log_start(&self, offset: i64) {
-        let before = self.inner.durable_log_start.get();
-        self.inner.durable_log_start.set(before.max(offset));
-        if let Some(shared) = self.inner.shared.upgrade() {
-            shared.trim_wanted.borrow_mut().insert(self.inner.tp);
-            shared.wal.behind.notify_one();
-        }
-    }
-
-    pub(crate) fn carried(&self, span: &Span, place: Place, lsn: u64, mem: Bytes) {
-        self.inner
-            .state
-            .borrow_mut()
-            .tail
-            .carried(span, place, lsn, mem);
-    }
-
-    pub(crate) fn forget_memory(&self, base: i64, lsn: u64) {
-        self.inner.state.borrow_mut().tail.forget_memory(base, lsn);
     }
 
     /// Moves the log start offset up. It holds at once for reads; wait for the ticket to be
@@ -509,7 +420,7 @@ impl Log {
         }
         let ticket = shared.wal.push(
             Item::Mark {
-                log: self.clone(),
+                log: self.tenant(),
                 mark: Mark::LogStart,
                 offset,
             },

@@ -5,45 +5,12 @@
 //! first, and each of them has its memory.
 
 use std::collections::VecDeque;
-use std::rc::Rc;
 
 use bytes::Bytes;
 use tailwater_shards::planted::{self, Planted};
 
-use crate::wal::file::WalFile;
 use crate::wal::gather::Span;
-
-/// Where a run lies in the WAL.
-#[derive(Debug, Clone)]
-pub(crate) struct Place {
-    pub(crate) file: Rc<WalFile>,
-    pub(crate) position: u64,
-}
-
-impl Place {
-    pub(crate) fn same(&self, other: &Place) -> bool {
-        Rc::ptr_eq(&self.file, &other.file) && self.position == other.position
-    }
-}
-
-/// Consecutive batches of one commit, in one segment.
-#[derive(Debug, Clone)]
-pub(crate) struct Run {
-    pub(crate) span: Span,
-    pub(crate) len: u32,
-    pub(crate) place: Place,
-    /// The commit whose memory `mem` is.
-    pub(crate) lsn: u64,
-    pub(crate) mem: Option<Bytes>,
-    /// A durable, whole part of its segment: the WAL is no longer needed for it.
-    pub(crate) in_segment: bool,
-}
-
-impl Run {
-    pub(crate) fn end_position(&self) -> u64 {
-        self.span.position + u64::from(self.len)
-    }
-}
+use crate::wal::tenant::{Run, WalPosition};
 
 #[derive(Debug, Default)]
 pub(crate) struct Tail {
@@ -153,7 +120,13 @@ impl Tail {
     }
 
     /// The runs of exactly this span have been logged again as one run at another place.
-    pub(crate) fn carried(&mut self, span: &Span, place: Place, lsn: u64, mem: Bytes) -> bool {
+    pub(crate) fn carried(
+        &mut self,
+        span: &Span,
+        place: WalPosition,
+        lsn: u64,
+        mem: Bytes,
+    ) -> bool {
         let Some(begin) = self.index_of(span.base) else {
             return false;
         };

@@ -161,7 +161,7 @@ impl Log {
         if !planted::is(Planted::TruncationNotCheckpointed) {
             insist_on_checkpoint(&shared).await?;
         }
-        let (log, mark) = (self.clone(), Mark::Truncated);
+        let (log, mark) = (self.tenant(), Mark::Truncated);
         shared
             .wal
             .durable(shared.wal.push(Item::Mark { log, mark, offset }, None))

@@ -19,7 +19,7 @@ use tailwater_shards::{BLOCK_BYTES, Pack, footprint};
 
 use super::commit::{Built, Plan};
 use super::format::{ENTRY_HEADER_BYTES, EntryHeader};
-use crate::log::{Log, Run};
+use super::tenant::{Run, Tenant};
 
 /// What small commits are copied to, unless that were too large a part of the cache.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -29,7 +29,7 @@ const CHUNK_DIVISOR: usize = 12;
 
 /// What is remembered of a commit and of each of its runs, in queues that may be half empty.
 const COMMIT_COST: usize = 2 * size_of::<CachedCommit>() + 128;
-const RUN_COST: usize = 2 * size_of::<Run>() + size_of::<(Log, i64)>();
+const RUN_COST: usize = 2 * size_of::<Run>() + size_of::<(Rc<dyn Tenant>, i64)>();
 
 /// The most that commits of so many bytes together cost the cache.
 pub(crate) const fn cost_max(commit_bytes: usize) -> usize {
@@ -96,7 +96,7 @@ struct CachedCommit {
 }
 
 /// The logs that hold slices of a commit's memory, and the offsets where those begin.
-pub(crate) type CachedRuns = SmallVec<[(Log, i64); 1]>;
+pub(crate) type CachedRuns = SmallVec<[(Rc<dyn Tenant>, i64); 1]>;
 
 impl CachedCommit {
     /// What it takes beside its chunk.
@@ -188,7 +188,7 @@ impl TailCache {
             };
             self.bytes -= oldest.bytes();
             for (log, base) in oldest.runs {
-                log.forget_memory(base, oldest.lsn);
+                log.evicted(base, oldest.lsn);
             }
         }
     }

@@ -2,6 +2,7 @@
 //! of each batch with its offset and leader epoch patched on the way.
 
 use std::ops::Range;
+use std::rc::Rc;
 
 use smallvec::SmallVec;
 use tailwater_record::{set_base_offset, set_leader_epoch};
@@ -12,15 +13,15 @@ use super::format::{
     COMMIT_HEADER_BYTES, CommitHeader, ENTRY_HEADER_BYTES, EntryHeader, EntryKind,
 };
 use super::gather::{CarryItem, Item, Mark, Span};
+use super::tenant::Tenant;
 use crate::fields::{blocks, crc};
 use crate::ids::{Generation, TopicPartition};
-use crate::log::Log;
 
 /// An entry of a commit being built.
 pub(crate) struct PlannedEntry {
     pub(crate) header: EntryHeader,
     /// For runs and marks: whose they are.
-    pub(crate) log: Option<Log>,
+    pub(crate) log: Option<Rc<dyn Tenant>>,
 }
 
 /// What there is of each append in a commit: mostly few, which take no memory of their own.
@@ -51,7 +52,15 @@ fn run_header(kind: EntryKind, tp: TopicPartition, span: &Span, len: usize) -> E
     }
 }
 
-fn mark_header(log: &Log, mark: Mark, offset: i64) -> EntryHeader {
+/// Whether the entry is a run that the span continues.
+fn is_continued(header: &EntryHeader, tp: TopicPartition, span: &Span) -> bool {
+    header.kind == EntryKind::Run
+        && header.tp == tp
+        && header.end == span.base
+        && header.segment == span.segment
+}
+
+fn mark_header(log: &dyn Tenant, mark: Mark, offset: i64) -> EntryHeader {
     let (kind, segment) = match mark {
         Mark::LogStart => (EntryKind::LogStart, 0),
         Mark::Truncated => (EntryKind::Truncated, 0),
@@ -74,18 +83,17 @@ impl Plan {
                 Item::Batch {
                     log, body, span, ..
                 } => {
-                    let open = log.entry_in_plan(&entries, span);
-                    if let Some(index) = open {
-                        let header = &mut entries[index].header;
+                    let (tp, last) = (log.topic_partition(), log.entry_in_plan());
+                    let open = entries.get_mut(last.get()).map(|entry| &mut entry.header);
+                    if let Some(header) = open.filter(|header| is_continued(header, tp, span)) {
                         header.end = span.end;
                         header.body_len += u32::try_from(body.len()).expect("far below 4 GiB");
                         header.max_timestamp = header.max_timestamp.max(span.max_timestamp);
                         header.appended_ms = span.appended_ms;
-                        entry_of_item.push(index);
+                        entry_of_item.push(last.get());
                         continue;
                     }
-                    log.set_entry_in_plan(entries.len());
-                    let tp = log.topic_partition();
+                    last.set(entries.len());
                     let header = run_header(EntryKind::Run, tp, span, body.len());
                     PlannedEntry {
                         header,
@@ -93,7 +101,7 @@ impl Plan {
                     }
                 }
                 Item::Mark { log, mark, offset } => PlannedEntry {
-                    header: mark_header(log, *mark, *offset),
+                    header: mark_header(&**log, *mark, *offset),
                     log: Some(log.clone()),
                 },
                 Item::Metadata { number, body } => {

@@ -13,13 +13,13 @@ use tailwater_shards::{Counter, Instant, count, now, sleep_until, spawn, timeout
 use super::cache::CachedRuns;
 use super::commit::{Built, Chain, Plan, build_carries, build_headers, build_items};
 use super::format::EntryKind;
-use super::gather::{CarryItem, Item, List, partition_of};
+use super::gather::{CarryItem, Item, List, Span, partition_of};
 use super::outgoing::Outgoing;
 use super::progress::{CarriedTo, Flight, Touched};
 use super::ring::{For, Placement};
+use super::tenant::{Run, WalPosition};
 use super::{ChainState, Wal};
 use crate::fields::blocks;
-use crate::log::{NewRun, Place};
 
 /// While `commits_in_flight_max` writes are under way, so many commits may wait for theirs once the staging
 /// ring has them. Those behind them are apart, so that more gathers for each: otherwise sixty-four clients each
@@ -394,14 +394,16 @@ impl Wal {
                 });
                 continue;
             }
-            log.place_run(NewRun {
-                header,
-                place: Place {
+            log.placed(Run {
+                span: Span::of(header),
+                len: header.body_len,
+                place: WalPosition {
                     file: Rc::clone(&placement.file),
                     position: placement.position + u64::from(header.body_offset),
                 },
                 lsn: placement.lsn,
-                mem: memory.slice(header),
+                mem: Some(memory.slice(header)),
+                in_segment: false,
             });
             let bytes = u64::from(header.body_len);
             touched.push(Touched {

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use tailwater_shards::sync::Notify;
 
 use super::format::{COMMIT_HEADER_BYTES, ENTRY_HEADER_BYTES, EntryHeader};
+use super::tenant::Tenant;
 use crate::ids::{Timeline, TopicPartition};
-use crate::log::Log;
 
 /// Where a batch or run stands in its partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,13 +68,13 @@ pub(crate) enum Mark {
 /// One append.
 pub(crate) enum Item {
     Batch {
-        log: Log,
+        log: Rc<dyn Tenant>,
         body: Bytes,
         span: Span,
         stamp: Stamp,
     },
     Mark {
-        log: Log,
+        log: Rc<dyn Tenant>,
         mark: Mark,
         offset: i64,
     },
@@ -100,7 +100,7 @@ impl Item {
 
 /// A run to be logged again. Its offsets and epochs are in its bytes already.
 pub(crate) struct CarryItem {
-    pub(crate) log: Log,
+    pub(crate) log: Rc<dyn Tenant>,
     pub(crate) span: Span,
     /// The run's bytes, in pieces that concatenate.
     pub(crate) pieces: Vec<Bytes>,

@@ -1,7 +1,7 @@
 //! The write-ahead log of a shard: one for all its partitions.
 //!
 //! Owns the order of appends, the commits and how far they have come, the ring of files and the
-//! tail cache (whose memory is that of the commits). Knows a log as somebody to be told: where a
+//! tail cache (whose memory is that of the commits). Knows a log only as a [`tenant`] to be told: where a
 //! run lies, that an end has moved. Segments and checkpoints are not its business.
 //!
 //! The way of a byte: [`gather`] holds it in its request's frame, [`commit`] copies it once into
@@ -20,6 +20,7 @@ pub(crate) mod reader;
 pub(crate) mod ring;
 mod spacing;
 pub(crate) mod staging;
+pub(crate) mod tenant;
 mod times;
 pub(crate) mod witness;
 

@@ -18,10 +18,9 @@ use tailwater_shards::{
 };
 
 use super::progress::Advance;
-use super::ring::Placement;
+use super::ring::{FREE_FROM_PERCENT, Placement};
+use super::tenant::WalPosition;
 use super::{Ticket, Wal};
-use crate::log::Place;
-use crate::write_behind::FREE_FROM_PERCENT;
 
 /// So long a commit lingers that the staging ring has and nobody waits for on the disk: others are written
 /// with it then.
@@ -245,7 +244,7 @@ impl Wal {
     fn tell(&self, advance: Advance) {
         for touched in &advance.written {
             if let Some(end) = touched.end {
-                touched.log.set_written(end);
+                touched.log.written(end);
             }
         }
         for flight in &advance.durable {
@@ -255,10 +254,10 @@ impl Wal {
                 if let Some(end) = touched.end {
                     touched
                         .log
-                        .set_durable(end, touched.bytes, Ticket(advance.durable_ticket));
+                        .durable(end, touched.bytes, Ticket(advance.durable_ticket));
                 }
                 if let Some(log_start) = touched.log_start {
-                    touched.log.set_durable_log_start(log_start);
+                    touched.log.durable_log_start(log_start);
                 }
             }
         }
@@ -283,7 +282,7 @@ impl Wal {
                     .insert(flight.lsn, &first.memory, runs.collect());
             }
             for carried in flight.carried {
-                let place = Place {
+                let place = WalPosition {
                     file: Rc::clone(&flight.file),
                     position: carried.position,
                 };

@@ -19,11 +19,11 @@ use tailwater_shards::planted::{self, Planted};
 use super::cache::Memory;
 use super::file::WalFile;
 use super::gather::CarryItem;
-use crate::log::Log;
+use super::tenant::Tenant;
 
 /// A log whose end moves when its commit does.
 pub(crate) struct Touched {
-    pub(crate) log: Log,
+    pub(crate) log: Rc<dyn Tenant>,
     /// Set for runs; a log start moves no end.
     pub(crate) end: Option<i64>,
     /// Set for log starts.

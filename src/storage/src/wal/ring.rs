@@ -12,6 +12,11 @@ use tailwater_shards::planted::{self, Planted};
 use super::file::WalFile;
 use crate::config::{BLOCK, StorageConfig, WAL_FILES_MIN};
 
+/// From this part of what appends may take of the WAL on, files are freed.
+pub(crate) const FREE_FROM_PERCENT: u64 = 50;
+/// From here on, without letting others run in between.
+pub(crate) const HURRY_FROM_PERCENT: u64 = 75;
+
 /// Where a commit goes.
 pub(crate) struct Placement {
     pub(crate) file: Rc<WalFile>,

@@ -24,11 +24,11 @@ use tailwater_shards::{BLOCK_BYTES, DmaBuf, File, Instant, IoClass, OpenOptions,
 use uuid::Uuid;
 
 use super::progress::Flight;
-use crate::checkpoint::reader::read_whole;
 use crate::error::StorageError;
 use crate::fields::{Reader, Writer, blocks, crc};
 use crate::file_header::{FileHeader, HeaderProblem, Kind};
 use crate::ids::{Generation, Timeline, TopicPartition};
+use crate::patience::read_whole;
 
 /// How many logs a slot names.
 const ROWS_MAX: usize = 680;
