@@ -5,7 +5,6 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::{Rc, Weak};
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,14 +13,15 @@ use tailwater_shards::sync::{Notify, Permit, Semaphore};
 use tailwater_shards::{Task, dir, now, spawn, timeout};
 use uuid::Uuid;
 
-use crate::checkpoint::format::Seal;
+use crate::checkpoint::take::Checkpointer;
 use crate::checkpoint::writer::CheckpointWriter;
+use crate::compaction::Cleaner;
 use crate::config::{LogConfig, StorageConfig};
 use crate::disk_room::DiskRoom;
 use crate::error::StorageError;
 use crate::ids::{Generation, TopicPartition};
 use crate::log::{Found, Log, Run, SegmentRecord};
-use crate::recovery::{Handoff, OldFileInfo, SeedLog, ShardSeed};
+use crate::recovery::{OldFileInfo, SeedLog, ShardSeed};
 use crate::segment::Segment;
 use crate::segment::cache::ReadCache;
 use crate::steps::Step;
@@ -29,7 +29,7 @@ use crate::wal::file::WalFile;
 use crate::wal::ring::HURRY_FROM_PERCENT;
 use crate::wal::tenant::WalPosition;
 use crate::wal::{CommitTimes, Reached, Ticket, Wal};
-use crate::write_behind::WRITERS;
+use crate::write_behind::{Past, WRITERS};
 
 /// How long each step of a clean shutdown may take; what is not done by then the WAL has.
 const SHUTDOWN_STEP: Duration = Duration::from_millis(200);
@@ -52,35 +52,11 @@ pub(crate) struct Shared {
     pub(crate) behind: RefCell<BTreeSet<TopicPartition>>,
     /// Logs whose log start has durably moved: segments below it may go.
     pub(crate) trim_wanted: RefCell<BTreeSet<TopicPartition>>,
-    /// Logs changed since the last checkpoint, each once.
-    pub(crate) changed: RefCell<Vec<TopicPartition>>,
-    /// Logs dropped since the last checkpoint.
-    pub(crate) dropped: RefCell<Vec<TopicPartition>>,
-    /// Logs dropped before it whose runs may still be in the WAL, each with where it ended then:
-    /// every full checkpoint names them until the WAL below is free. A log takes part once, so
-    /// they are fewer than the runs that the WAL has room for.
-    pub(crate) tombstones: RefCell<Vec<(TopicPartition, u64)>>,
-    pub(crate) metadata: RefCell<Metadata>,
-    pub(crate) checkpoints: RefCell<Option<CheckpointWriter>>,
-    pub(crate) seals: RefCell<Vec<Seal>>,
-    pub(crate) retired_below: Cell<Generation>,
-    /// WAL or checkpoint files of past generations are still needed.
-    pub(crate) has_past: Cell<bool>,
-    /// Every shard is independent of the past: its files may go.
-    pub(crate) past_removable: Cell<bool>,
-    pub(crate) handoff: Arc<Handoff>,
-    /// Held while a checkpoint is taken: one at a time.
-    pub(crate) checkpointing: Semaphore,
+    pub(crate) checkpoints: Checkpointer,
+    pub(crate) past: Past,
     /// One for each log whose segments are written at once.
     writers: Semaphore,
-    /// Held while compaction makes or writes a file.
-    pub(crate) cleaning: Semaphore,
-    /// Held while a log's orphans are removed.
-    pub(crate) sweeping: Semaphore,
-    /// What compaction has of the shard's memory at the moment.
-    pub(crate) cleaner_bytes: Cell<usize>,
-    /// Compaction's task, from the first log on that is compacted.
-    compaction: RefCell<Option<Task<()>>>,
+    pub(crate) cleaner: Cleaner,
     pub(crate) stopping: Cell<bool>,
     pub(crate) stop: Notify,
 }
@@ -137,7 +113,7 @@ impl Shared {
 
     /// There is a log to be compacted.
     pub(crate) fn compacts(self: &Rc<Self>) {
-        let mut task = self.compaction.borrow_mut();
+        let mut task = self.cleaner.task.borrow_mut();
         if task.is_none() && !self.stopping.get() {
             *task = Some(spawn("compaction", crate::compaction::run(Rc::clone(self))));
         }
@@ -151,14 +127,6 @@ impl Shared {
             self.wal.let_through();
         }
     }
-}
-
-/// Shard 0's metadata, as far as checkpoints care.
-#[derive(Default)]
-pub(crate) struct Metadata {
-    pub(crate) snapshot: Option<Rc<dyn Fn() -> Bytes>>,
-    /// The last snapshot of this generation covers the entries below this number.
-    pub(crate) covered: Option<u64>,
 }
 
 /// How much the write-ahead log needs its files freed.
@@ -227,22 +195,10 @@ impl Storage {
             disk_room: DiskRoom::new(seed.handoff.shards()),
             behind: RefCell::default(),
             trim_wanted: RefCell::default(),
-            changed: RefCell::default(),
-            dropped: RefCell::default(),
-            tombstones: RefCell::default(),
-            metadata: RefCell::default(),
-            checkpoints: RefCell::new(Some(checkpoints)),
-            seals: RefCell::new(seed.seals),
-            retired_below: Cell::new(Generation(0)),
-            has_past: Cell::new(seed.has_past),
-            past_removable: Cell::new(false),
-            handoff: seed.handoff,
-            checkpointing: Semaphore::new(1),
+            checkpoints: Checkpointer::new(checkpoints, seed.seals),
+            past: Past::new(seed.has_past, seed.handoff),
             writers: Semaphore::new(WRITERS as u64),
-            cleaning: Semaphore::new(1),
-            sweeping: Semaphore::new(1),
-            cleaner_bytes: Cell::new(0),
-            compaction: RefCell::default(),
+            cleaner: Cleaner::new(),
             stopping: Cell::new(false),
             stop: Notify::new(),
         });
@@ -314,11 +270,11 @@ impl Storage {
             return;
         };
         log.set_dropped();
-        self.shared.dropped.borrow_mut().push(tp);
+        self.shared.checkpoints.dropped.borrow_mut().push(tp);
         log.observe();
         let writing = self.shared.no_writers().await;
         drop(writing);
-        let cleaning = self.shared.cleaning.acquire(1).await;
+        let cleaning = self.shared.cleaner.writing.acquire(1).await;
         drop(cleaning);
         self.shared.cache.forget(tp, None);
         let path = tp.directory(&self.shared.config.data_dir);
@@ -339,8 +295,8 @@ impl Storage {
     /// Gives the function that checkpoints call for the metadata as of all entries appended.
     /// Until it is given, no WAL file with metadata in it is freed.
     pub fn set_metadata_snapshot(&self, snapshot: Rc<dyn Fn() -> Bytes>) {
-        self.shared.metadata.borrow_mut().snapshot = Some(snapshot);
-        self.shared.wal.behind.notify_one();
+        self.shared.checkpoints.metadata.borrow_mut().snapshot = Some(snapshot);
+        self.shared.wal.bells.behind.notify_one();
     }
 
     /// Waits until the commit and all before it are written: what `acks=1` waits for.
@@ -396,7 +352,7 @@ impl Storage {
     /// # Errors
     /// Failed I/O, or the shard going down.
     pub async fn checkpoint_now(&self) -> Result<bool, StorageError> {
-        crate::write_behind::checkpoint(&self.shared, None, false).await
+        crate::checkpoint::take::checkpoint(&self.shared, None, false).await
     }
 
     /// Makes everything durable, writes the segments' tails exactly as far as time allows, takes a
@@ -411,16 +367,16 @@ impl Storage {
             return;
         }
         shared.stop.notify_all();
-        shared.wal.behind.notify_all();
+        shared.wal.bells.behind.notify_all();
         let mut tasks: VecDeque<_> = self.tasks.borrow_mut().drain(..).collect();
-        tasks.extend(shared.compaction.borrow_mut().take());
+        tasks.extend(shared.cleaner.task.borrow_mut().take());
         for task in tasks {
             // What does not end by itself is cancelled: it leaves nothing half said.
             drop(timeout(SHUTDOWN_STEP, task).await);
         }
         drop(timeout(SHUTDOWN_STEP, shared.wal.drain()).await);
         let _ = timeout(SHUTDOWN_TAILS, self.write_tails()).await;
-        let checkpoint = crate::write_behind::checkpoint(shared, None, false);
+        let checkpoint = crate::checkpoint::take::checkpoint(shared, None, false);
         if let Ok(Err(error)) = timeout(SHUTDOWN_STEP, Box::pin(checkpoint)).await {
             tracing::warn!(%error, "no checkpoint at shutdown: the next start replays more");
         }
@@ -455,7 +411,7 @@ impl Storage {
     pub fn cached_bytes(&self) -> usize {
         self.shared.wal.cached_bytes()
             + self.shared.cache.held_bytes()
-            + self.shared.cleaner_bytes.get()
+            + self.shared.cleaner.bytes.get()
     }
 
     /// The most of these: the shard's memory, and commits that the disk has not taken yet.
@@ -473,7 +429,7 @@ impl Storage {
     /// Where [`Self::room`] begins to wait; who was let in before may go beyond it once.
     #[must_use]
     pub fn pending_bytes_max(&self) -> usize {
-        self.shared.wal.pending_bytes_max
+        self.shared.wal.limits.pending_bytes_max
     }
 
     /// How much its log needs the background to go on.
@@ -500,7 +456,7 @@ impl std::fmt::Debug for Storage {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Storage")
             .field("wal", &self.shared.wal)
-            .field("has_past", &self.shared.has_past.get())
+            .field("has_past", &self.shared.past.is_needed.get())
             .field("behind", &self.shared.behind.borrow().len())
             .finish()
     }

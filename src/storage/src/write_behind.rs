@@ -4,27 +4,28 @@
 //! One task a shard, one thing at a time, but for the segments of different logs, of which four are
 //! written at once. A failed write or sync ends the process, as in the WAL.
 
+mod past;
+
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use tailwater_shards::planted::{self, Planted};
-use tailwater_shards::{dir, fatal, yield_now};
+use tailwater_shards::{fatal, yield_now};
 
-use crate::checkpoint::format::Group;
-use crate::checkpoint::reader;
+pub(crate) use self::past::Past;
+use self::past::{remove_past, retire_past};
+use crate::checkpoint::take::{checkpoint, covers_metadata};
 use crate::error::StorageError;
-use crate::ids::{Generation, TopicPartition};
-use crate::log::{Log, PartitionRecord, Run};
+use crate::ids::TopicPartition;
+use crate::log::{Log, Run};
 use crate::segment::writer::{remove_segment, run_bytes, write_behind};
 use crate::storage::Shared;
-use crate::wal::file::{WalFile, WalName};
+use crate::wal::file::WalFile;
 use crate::wal::format::ENTRY_HEADER_BYTES;
 use crate::wal::gather::{CarryGroup, CarryItem, Span};
 use crate::wal::ring::{FREE_FROM_PERCENT, FREEING_PART, HURRY_FROM_PERCENT};
-use crate::wal::witness;
 
 /// The most that carried runs are joined to.
 const CARRY_BYTES_MAX: u64 = 64 << 10;
@@ -59,12 +60,12 @@ pub(crate) async fn run(shared: Rc<Shared>) {
 
 async fn work(shared: &Rc<Shared>) -> Result<(), StorageError> {
     while !shared.stopping.get() {
-        let rung = shared.wal.behind.notified();
+        let rung = shared.wal.bells.behind.notified();
         trim(shared).await?;
-        if shared.has_past.get() {
+        if shared.past.is_needed.get() {
             Box::pin(retire_past(shared)).await?;
         }
-        if shared.past_removable.get() {
+        if shared.past.is_removable.get() {
             Box::pin(remove_past(shared)).await?;
         }
         if !shared.behind.borrow().is_empty() {
@@ -82,8 +83,8 @@ async fn work(shared: &Rc<Shared>) -> Result<(), StorageError> {
             }
             continue;
         }
-        let waits = shared.has_past.get() || shared.past_removable.get();
-        shared.wal.behind_waits.set(waits);
+        let waits = shared.past.is_needed.get() || shared.past.is_removable.get();
+        shared.wal.bells.behind_rests.set(!waits);
         rung.await;
     }
     Ok(())
@@ -196,12 +197,6 @@ async fn free(shared: &Rc<Shared>, oldest: &Rc<WalFile>) -> Result<bool, Storage
     Ok(true)
 }
 
-/// Whether metadata entries below this number are, or can be, in a snapshot.
-fn covers_metadata(shared: &Shared, end: u64) -> bool {
-    let metadata = shared.metadata.borrow();
-    end == 0 || metadata.snapshot.is_some() || metadata.covered.is_some_and(|had| had >= end)
-}
-
 fn needs(logs: &[Log], is_old: impl Fn(&WalFile) -> bool) -> bool {
     logs.iter()
         .any(|log| !log.is_dropped() && log.health().is_ok() && log.has_runs_in(&is_old))
@@ -310,193 +305,4 @@ async fn carry_item(
         pieces,
         group: Rc::clone(group),
     }))
-}
-
-/// Takes a checkpoint of what has changed. With `replay_lsn`, the WAL below it is free when this
-/// returns: it has to be then, for what this may take of the ring. Otherwise replay begins where
-/// it did, and `false` says that no checkpoint was taken because appends wait for a free file.
-pub(crate) async fn checkpoint(
-    shared: &Rc<Shared>,
-    replay_lsn: Option<u64>,
-    retire: bool,
-) -> Result<bool, StorageError> {
-    let _one = shared.checkpointing.acquire(1).await;
-    let taken = shared.checkpoints.borrow_mut().take();
-    // It is gone only when shutdown has cancelled a checkpoint half way: the WAL has it all.
-    let Some(mut writer) = taken else {
-        return Err(StorageError::ShuttingDown);
-    };
-    let result = write_checkpoint(shared, &mut writer, replay_lsn, retire).await;
-    *shared.checkpoints.borrow_mut() = Some(writer);
-    result
-}
-
-async fn write_checkpoint(
-    shared: &Rc<Shared>,
-    writer: &mut crate::checkpoint::writer::CheckpointWriter,
-    replay_lsn: Option<u64>,
-    retire: bool,
-) -> Result<bool, StorageError> {
-    if replay_lsn.is_none() && !shared.wal.durable_unless_starved().await? {
-        return Ok(false);
-    }
-    let full = writer.needs_full();
-    let changed = std::mem::take(&mut *shared.changed.borrow_mut());
-    let dropped = std::mem::take(&mut *shared.dropped.borrow_mut());
-    let mut group = Group {
-        partitions: dropped
-            .iter()
-            .map(|tp| PartitionRecord::dropped(*tp))
-            .collect(),
-        ..Group::default()
-    };
-    {
-        let logs = shared.logs.borrow();
-        for log in changed.iter().filter_map(|tp| logs.get(tp)) {
-            log.clear_changed();
-        }
-        let named: Vec<&Log> = if full {
-            logs.values().collect()
-        } else {
-            changed.iter().filter_map(|tp| logs.get(tp)).collect()
-        };
-        group.partitions.extend(named.into_iter().map(Log::record));
-    }
-    if full {
-        let buried = shared.tombstones.borrow();
-        let buried = buried.iter().map(|(tp, _)| PartitionRecord::dropped(*tp));
-        group.partitions.extend(buried);
-    }
-    let metadata_upto = take_metadata(shared, &mut group, full);
-    // What the records and the snapshots speak of has to be durable before they count.
-    let durable = match replay_lsn {
-        Some(_) => shared.wal.drain().await.map(|()| true)?,
-        None => shared.wal.durable_unless_starved().await?,
-    };
-    if !durable {
-        still_changed(shared, &changed, dropped);
-        return Ok(false);
-    }
-    let wal_end = shared.wal.end_lsn();
-    group.replay_lsn = replay_lsn.unwrap_or_else(|| shared.wal.replay_lsn());
-    group.durable_lsn = shared.wal.durable_lsn();
-    group.retired_below = if retire {
-        shared.generation
-    } else {
-        shared.retired_below.get()
-    };
-    if shared.wal.shard == 0 && !retire {
-        group.seals.clone_from(&shared.seals.borrow());
-    }
-    if let Err(error) = writer.write(&group, full).await {
-        still_changed(shared, &changed, dropped);
-        return Err(error);
-    }
-    bury(shared, dropped, &group, wal_end);
-    shared.wal.set_checkpoint(writer.number());
-    shared.retired_below.set(group.retired_below);
-    if let Some(upto) = metadata_upto {
-        shared.metadata.borrow_mut().covered = Some(upto);
-    }
-    Ok(true)
-}
-
-/// Remembers the logs dropped as long as their runs may be read again, and forgets the others.
-fn bury(shared: &Shared, dropped: Vec<TopicPartition>, group: &Group, wal_end: u64) {
-    let mut tombstones = shared.tombstones.borrow_mut();
-    tombstones.extend(dropped.into_iter().map(|tp| (tp, wal_end)));
-    let has_past = shared.has_past.get();
-    tombstones.retain(|(_, end)| has_past || *end > group.replay_lsn);
-}
-
-/// The checkpoint that was to say so was not taken: the next one has to.
-fn still_changed(shared: &Shared, changed: &[TopicPartition], dropped: Vec<TopicPartition>) {
-    let logs = shared.logs.borrow();
-    let known = changed.iter().filter_map(|tp| logs.get(tp));
-    known.for_each(Log::mark_changed);
-    shared.dropped.borrow_mut().extend(dropped);
-}
-
-/// Puts a metadata snapshot into the group if there is something new to say.
-fn take_metadata(shared: &Shared, group: &mut Group, full: bool) -> Option<u64> {
-    let (snapshot, covered) = {
-        let metadata = shared.metadata.borrow();
-        (metadata.snapshot.clone()?, metadata.covered)
-    };
-    let upto = shared.wal.metadata_next() + u64::from(planted::is(Planted::SnapshotSkipsMetadata));
-    if !full && covered == Some(upto) {
-        return None;
-    }
-    group.metadata = Some((upto, snapshot()));
-    Some(upto)
-}
-
-/// Makes this shard independent of past generations' files, and with the last shard removes them.
-async fn retire_past(shared: &Rc<Shared>) -> Result<(), StorageError> {
-    if shared.wal.shard == 0 && shared.metadata.borrow().snapshot.is_none() {
-        // The metadata is in the past's WAL until a snapshot can be taken.
-        return Ok(());
-    }
-    let current = shared.generation;
-    let is_old = |file: &WalFile| file.name.generation < current;
-    let logs: Vec<Log> = shared.logs.borrow().values().cloned().collect();
-    if shared.wal.is_starved() || shared.wal.used_percent() >= FREE_FROM_PERCENT {
-        // Carrying takes room: some is made first.
-        return Ok(());
-    }
-    Box::pin(clear(shared, &logs, true, is_old)).await?;
-    if needs(&logs, is_old) {
-        shared.wal.behind.notify_one();
-        return Ok(());
-    }
-    if !Box::pin(checkpoint(shared, None, false)).await? {
-        return Ok(());
-    }
-    shared.has_past.set(false);
-    shared.handoff.retired();
-    if shared.wal.shard == 0 {
-        let shared = Rc::clone(shared);
-        tailwater_shards::spawn("retire-past", async move {
-            shared.handoff.all_retired.triggered().await;
-            shared.past_removable.set(true);
-            shared.wal.behind.notify_one();
-        })
-        .detach();
-    }
-    Ok(())
-}
-
-/// First a durable checkpoint says that nothing below this generation is needed; then the files
-/// go, in any order.
-async fn remove_past(shared: &Rc<Shared>) -> Result<(), StorageError> {
-    if !Box::pin(checkpoint(shared, None, true)).await? {
-        return Ok(());
-    }
-    shared.past_removable.set(false);
-    shared.seals.borrow_mut().clear();
-    let wal_dir = shared.config.wal_path();
-    let entries = dir::list(&wal_dir)
-        .await
-        .map_err(StorageError::io("cannot list", &wal_dir))?;
-    let mut old: Vec<_> = entries
-        .iter()
-        .filter(|entry| {
-            let file = WalName::parse(&entry.name).map(|name| name.generation);
-            let generation = file.or_else(|| Some(witness::parse_name(&entry.name)?.0));
-            generation.is_some_and(|generation| generation < shared.generation)
-        })
-        .map(|entry| wal_dir.join(&entry.name))
-        .collect();
-    let is_past = |generation: &Generation| *generation < shared.generation;
-    for ((generation, _), paths) in reader::list(&shared.config.data_dir).await? {
-        if is_past(&generation) {
-            old.extend(paths);
-        }
-    }
-    for path in old {
-        dir::remove_file(&path)
-            .await
-            .map_err(StorageError::io("cannot remove", &path))?;
-    }
-    Ok(())
 }

@@ -7,4 +7,5 @@
 
 pub(crate) mod format;
 pub(crate) mod reader;
+pub(crate) mod take;
 pub(crate) mod writer;

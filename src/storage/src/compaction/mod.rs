@@ -19,12 +19,14 @@ mod pass;
 mod prefix;
 mod reader;
 
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
 use tailwater_shards::planted::{self, Planted};
-use tailwater_shards::{Counter, count, dir, fatal, wall_clock_ms, yield_now};
+use tailwater_shards::sync::Semaphore;
+use tailwater_shards::{Counter, Task, count, dir, fatal, wall_clock_ms, yield_now};
 
 pub(crate) use self::prefix::copy_below;
 use crate::background::pause;
@@ -42,6 +44,29 @@ const STEP_BYTES: usize = 16 << 10;
 const LOGS_AT_ONCE: usize = 64;
 /// How long cleaning waits where appends wait for the disk, or a reader for its end.
 const WAIT: Duration = Duration::from_millis(10);
+
+/// A shard's compaction.
+pub(crate) struct Cleaner {
+    /// Held while it makes or writes a file.
+    pub(crate) writing: Semaphore,
+    /// Held while a log's orphans are removed.
+    sweeping: Semaphore,
+    /// What it has of the shard's memory at the moment.
+    pub(crate) bytes: Cell<usize>,
+    /// From the first log on that is compacted.
+    pub(crate) task: RefCell<Option<Task<()>>>,
+}
+
+impl Cleaner {
+    pub(crate) fn new() -> Self {
+        Self {
+            writing: Semaphore::new(1),
+            sweeping: Semaphore::new(1),
+            bytes: Cell::new(0),
+            task: RefCell::default(),
+        }
+    }
+}
 
 /// Why a log is not cleaned further, or not cut.
 #[derive(Debug)]
@@ -234,7 +259,7 @@ async fn write_closed(shared: &Rc<Shared>, log: &Log) -> Result<(), Halt> {
 
 /// Sweeps a log once in the life of a process. Whoever makes a file that no log has yet waits for that first.
 pub(crate) async fn sweep_once(shared: &Shared, log: &Log) -> Result<(), Halt> {
-    let _one = shared.sweeping.acquire(1).await;
+    let _one = shared.cleaner.sweeping.acquire(1).await;
     if log.take_unswept() {
         sweep(shared, log).await?;
     }
@@ -279,7 +304,7 @@ async fn settle(shared: &Rc<Shared>, old: &mut Old) {
         return;
     }
     if !planted::is(Planted::OldSegmentUnlinkedFirst) {
-        match Box::pin(crate::write_behind::checkpoint(shared, None, false)).await {
+        match Box::pin(crate::checkpoint::take::checkpoint(shared, None, false)).await {
             Ok(true) => {}
             // Appends wait for a WAL file, or there is no room for it: another time.
             Ok(false) | Err(StorageError::ShuttingDown) => return,

@@ -76,7 +76,7 @@ impl<'a> NewSegment<'a> {
     /// Writes the first `len` bytes that are pending, padded to a block.
     async fn write(&mut self, len: usize) -> Result<(), Halt> {
         // Whoever drops the log waits until this is let go, and then nothing is made any more.
-        let _step = self.shared.cleaning.acquire(1).await;
+        let _step = self.shared.cleaner.writing.acquire(1).await;
         if self.log.is_dropped() {
             return Err(Halt::Stopped);
         }
@@ -110,7 +110,7 @@ impl<'a> NewSegment<'a> {
         if !self.pending.is_empty() {
             self.write(self.pending.len()).await?;
         }
-        let _step = self.shared.cleaning.acquire(1).await;
+        let _step = self.shared.cleaner.writing.acquire(1).await;
         if self.log.is_dropped() {
             return Err(Halt::Stopped);
         }

@@ -37,7 +37,7 @@ struct Loan<'a> {
 impl<'a> Loan<'a> {
     fn take(shared: &'a Shared) -> Self {
         let bytes = shared.cache.lend(shared.config.cleaner_bytes());
-        shared.cleaner_bytes.set(bytes);
+        shared.cleaner.bytes.set(bytes);
         Self { shared, bytes }
     }
 
@@ -65,7 +65,7 @@ impl<'a> Loan<'a> {
 
 impl Drop for Loan<'_> {
     fn drop(&mut self) {
-        self.shared.cleaner_bytes.set(0);
+        self.shared.cleaner.bytes.set(0);
         self.shared.cache.take_back(self.bytes);
     }
 }

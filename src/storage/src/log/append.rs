@@ -62,7 +62,7 @@ impl Log {
         if shared.wal.is_stopping() {
             return Err(StorageError::ShuttingDown);
         }
-        let limit = shared.wal.body_bytes_max();
+        let limit = shared.wal.limits.body_bytes_max;
         if batch.len() > limit {
             return Err(StorageError::BatchTooLarge {
                 bytes: batch.len(),

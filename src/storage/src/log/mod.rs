@@ -390,7 +390,7 @@ impl Log {
         if !self.inner.changed.replace(true)
             && let Some(shared) = self.inner.shared.upgrade()
         {
-            shared.changed.borrow_mut().push(self.inner.tp);
+            shared.checkpoints.changed.borrow_mut().push(self.inner.tp);
         }
     }
 

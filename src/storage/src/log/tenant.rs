@@ -46,7 +46,7 @@ impl Tenant for Inner {
             && self.outstanding.get() >= shared.config.write_behind_bytes
         {
             shared.behind.borrow_mut().insert(self.tp);
-            shared.wal.behind.notify_one();
+            shared.wal.bells.behind.notify_one();
         }
     }
 
@@ -54,7 +54,7 @@ impl Tenant for Inner {
         self.durable_log_start.update(|before| before.max(offset));
         if let Some(shared) = self.shared.upgrade() {
             shared.trim_wanted.borrow_mut().insert(self.tp);
-            shared.wal.behind.notify_one();
+            shared.wal.bells.behind.notify_one();
         }
     }
 

@@ -12,6 +12,7 @@ use tailwater_shards::{fatal, spawn};
 use super::compact::source;
 use super::{AbortedTransaction, CleanSource, Doomed, Epochs, Log, RecoveredProducers, Tail};
 use crate::background::pause;
+use crate::checkpoint::take::checkpoint;
 use crate::compaction::{self, Halt};
 use crate::error::{ReadError, StorageError};
 use crate::ids::Timeline;
@@ -19,7 +20,6 @@ use crate::segment::Segment;
 use crate::segment::writer::{remove_segment, write_behind};
 use crate::storage::Shared;
 use crate::wal::gather::{Item, Mark};
-use crate::write_behind::checkpoint;
 
 /// How long a checkpoint that found no room waits for its next try.
 const CHECKPOINT_PAUSE: Duration = Duration::from_millis(20);

@@ -68,7 +68,7 @@ impl Wal {
         spawn("wal-flusher", Rc::clone(self).flush()).detach();
         spawn("wal-cached", Rc::clone(self).sync_cached()).detach();
         spawn("wal-witness", Rc::clone(self).bear_witness()).detach();
-        for _ in 0..self.commits_in_flight_max {
+        for _ in 0..self.limits.commits_in_flight_max {
             spawn("wal-commit", Rc::clone(self).carry_out()).detach();
         }
     }
@@ -76,10 +76,10 @@ impl Wal {
     async fn flush(self: Rc<Self>) {
         loop {
             self.wait_for_company().await;
-            let rung = self.work.notified();
+            let rung = self.bells.work.notified();
             match self.next_step() {
                 Step::Commit(outgoing) => {
-                    self.spacing.leaves(now());
+                    self.outbox.spacing.leaves(now());
                     self.stage_if_wanted();
                     self.send(*outgoing);
                 }
@@ -88,7 +88,7 @@ impl Wal {
                     let _is_due = timeout(next - now(), rung).await;
                 }
                 Step::CoverSoon => {
-                    if timeout(self.idle_cover, rung).await.is_err() {
+                    if timeout(self.limits.idle_cover, rung).await.is_err() {
                         self.witness.say_now();
                         if let Some(outgoing) = self.cover() {
                             self.send(outgoing);
@@ -100,19 +100,19 @@ impl Wal {
         }
         self.witness.say(self.replay_lsn(), true).await;
         self.stopped.set(true);
-        self.leave.notify_all();
+        self.bells.leave.notify_all();
         self.witness.rung.notify_one();
-        self.ended.notify_all();
-        self.room.notify_all();
+        self.bells.ended.notify_all();
+        self.bells.room.notify_all();
     }
 
     /// Holds back what has come while a commit is on its way, if they are to be apart; not what waits for no
     /// more than the staging ring.
     async fn wait_for_company(&self) {
-        let has_company = self.in_flight.get() > 0 && !self.gather.borrow().is_empty();
+        let has_company = self.outbox.in_flight.get() > 0 && !self.gather.borrow().is_empty();
         if has_company
             && !self.stages_next()
-            && let Some(next) = self.spacing.next()
+            && let Some(next) = self.outbox.spacing.next()
         {
             sleep_until(next).await;
         }
@@ -123,7 +123,7 @@ impl Wal {
         while !self.stopped.get() {
             let rung = self.witness.rung.notified();
             let due = self.witness.since.get();
-            match due.map(|since| since + self.witness_interval) {
+            match due.map(|since| since + self.limits.witness_interval) {
                 None if !self.witness.now.get() => rung.await,
                 Some(due) if !self.witness.now.get() && now() < due => {
                     let rung = std::pin::pin!(rung);
@@ -142,12 +142,12 @@ impl Wal {
         if self.is_far_ahead() {
             return Step::Wait;
         }
-        if self.in_flight.get() >= self.commits_in_flight_max {
+        if self.outbox.in_flight.get() >= self.limits.commits_in_flight_max {
             if !self.stages_next() {
                 return Step::Wait;
             }
-            let next = self.spacing.left() + HELD_APART;
-            if self.held.borrow().len() >= HELD_AT_ONCE_MAX && now() < next {
+            let next = self.outbox.spacing.left() + HELD_APART;
+            if self.outbox.held.borrow().len() >= HELD_AT_ONCE_MAX && now() < next {
                 return Step::WaitUntil(next);
             }
         }
@@ -196,7 +196,7 @@ impl Wal {
     /// Carried runs and appended lists take turns; what finds no place in the ring leaves the
     /// turn to the other.
     fn next_commit(&self) -> Option<Outgoing> {
-        let carries_first = !self.carried_last.get();
+        let carries_first = !self.turns.carried_last.get();
         let first = if carries_first {
             self.commit_carries()
         } else {
@@ -226,16 +226,16 @@ impl Wal {
         let purpose = self.purpose_of(list.seq);
         let Some(placement) = self.ring.borrow_mut().place(plan.length as u64, purpose) else {
             self.gather.borrow_mut().put_back(list);
-            if !self.starved.replace(true) {
+            if !self.turns.starved.replace(true) {
                 count(Counter::WaitsForWalFile);
             }
-            self.starving.notify_all();
-            self.keep.notify_one();
-            self.behind.notify_one();
+            self.bells.starving.notify_all();
+            self.bells.keep.notify_one();
+            self.bells.behind.notify_one();
             return None;
         };
-        self.starved.set(false);
-        self.carried_last.set(false);
+        self.turns.starved.set(false);
+        self.turns.carried_last.set(false);
         let built = build_items(&mut plan, &list.items, self.chain_at(&placement));
         let mut metadata_end = 0;
         for item in &list.items {
@@ -254,7 +254,7 @@ impl Wal {
             cached,
             ..
         } = list;
-        self.room.notify_all();
+        self.bells.room.notify_all();
         let content = Content {
             completes: seq,
             urgent,
@@ -283,9 +283,9 @@ impl Wal {
     }
 
     fn purpose_of(&self, seq: u64) -> For {
-        if seq <= self.drain_upto.get() {
+        if seq <= self.turns.drain_upto.get() {
             For::Freeing
-        } else if seq <= self.through_upto.get() && self.ring.borrow().is_growth_stopped() {
+        } else if seq <= self.turns.through_upto.get() && self.ring.borrow().is_growth_stopped() {
             For::MakingRoom
         } else {
             For::Appends
@@ -296,7 +296,10 @@ impl Wal {
         if !self.gather.borrow().has_carries() {
             return None;
         }
-        let items = self.gather.borrow_mut().pop_carries(self.commit_bytes_max);
+        let items = self
+            .gather
+            .borrow_mut()
+            .pop_carries(self.limits.commit_bytes_max);
         let mut plan = Plan::of_carries(&items);
         let placement = match self.rolls_too_early(&plan) {
             true => None,
@@ -309,7 +312,7 @@ impl Wal {
             self.gather.borrow_mut().put_back_carries(items);
             return None;
         };
-        self.carried_last.set(true);
+        self.turns.carried_last.set(true);
         let built = build_carries(&mut plan, &items, self.chain_at(&placement));
         let memory = self.tail_cache.borrow_mut().memory_of(&plan, &built);
         let place = |(item, entry): (CarryItem, &super::commit::PlannedEntry)| {
@@ -339,7 +342,7 @@ impl Wal {
     fn cover(&self) -> Option<Outgoing> {
         let chain = self.chain.get();
         let idle = self.gather.borrow().is_empty() && self.progress.borrow().is_settled();
-        if !idle || self.in_flight.get() > 0 || !self.is_uncovered(&chain) {
+        if !idle || self.outbox.in_flight.get() > 0 || !self.is_uncovered(&chain) {
             return None;
         }
         let mut plan = Plan::of_headers(Vec::new());

@@ -30,7 +30,7 @@ impl Wal {
             let position = self.ring.borrow().position_in(&first);
             match first.fill_on(position).await {
                 Ok(Some(step)) => {
-                    self.work.notify_one();
+                    self.bells.work.notify_one();
                     step.rest().await;
                 }
                 Ok(None) => return,
@@ -41,7 +41,7 @@ impl Wal {
 
     async fn keep_ring(&self) {
         while !self.stopping.get() {
-            let asked = self.keep.notified();
+            let asked = self.bells.keep.notified();
             let next = self.ring.borrow_mut().prepare();
             match next {
                 Prepare::Nothing => asked.await,
@@ -55,8 +55,8 @@ impl Wal {
                         }
                         Err(error) => fatal(&format!("the WAL ring cannot be kept: {error}")),
                     }
-                    self.work.notify_one();
-                    self.keep.notify_one();
+                    self.bells.work.notify_one();
+                    self.bells.keep.notify_one();
                 }
             }
         }
@@ -69,7 +69,7 @@ impl Wal {
 
     /// Whether appends wait for a file to be freed.
     pub(crate) fn is_starved(&self) -> bool {
-        self.starved.get()
+        self.turns.starved.get()
     }
 
     /// How the next file is filled, of which so much is left. Appends wait for it in the end, and could take

@@ -16,6 +16,7 @@ pub(crate) mod gather;
 mod keeper;
 mod outgoing;
 mod progress;
+mod reached;
 pub(crate) mod reader;
 pub(crate) mod ring;
 mod spacing;
@@ -25,26 +26,23 @@ mod times;
 pub(crate) mod witness;
 
 use std::cell::{Cell, RefCell};
-use std::collections::VecDeque;
 use std::path::PathBuf;
-use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use tailwater_shards::now;
 use tailwater_shards::planted::{self, Planted};
 use tailwater_shards::sync::Notify;
-use tailwater_shards::{Instant, now};
 use uuid::Uuid;
 
 use self::cache::TailCache;
 use self::file::{Fill, WalFile, WalName};
 use self::gather::{CarryItem, Gather, Item, Need};
-use self::outgoing::Outgoing;
+use self::outgoing::Outbox;
 use self::progress::Progress;
+pub use self::reached::Reached;
 use self::ring::Ring;
-use self::spacing::Spacing;
 use self::staging::{Staging, StagingPlace};
 pub use self::times::CommitTimes;
 use self::times::Times;
@@ -74,12 +72,7 @@ pub(crate) struct Wal {
     pub(crate) shard: u16,
     cluster_id: Uuid,
     dir: PathBuf,
-    commit_bytes_max: usize,
-    commits_in_flight_max: usize,
-    pub(crate) pending_bytes_max: usize,
-    idle_cover: Duration,
-    witness_interval: Duration,
-    body_bytes_max: usize,
+    pub(crate) limits: Limits,
     gather: RefCell<Gather>,
     progress: RefCell<Progress>,
     times: Times,
@@ -87,34 +80,22 @@ pub(crate) struct Wal {
     tail_cache: RefCell<TailCache>,
     witness: Witness,
     staging: Option<Staging>,
-    /// Commits that wait for their write, in their order; bounded as what is unwritten is.
-    held: RefCell<VecDeque<Outgoing>>,
+    outbox: Outbox,
+    turns: Turns,
     chain: Cell<ChainState>,
     /// The number of the checkpoint that counts, which every commit names: so a start can tell a
     /// checkpoint that was torn when it was written from one that has rotted since.
     checkpoint: Cell<u64>,
-    in_flight: Cell<usize>,
-    spacing: Spacing,
-    /// Those that a task is to write now.
-    leaving: RefCell<VecDeque<Outgoing>>,
-    /// Write-behind waits for something to become durable, whatever it is.
-    pub(crate) behind_waits: Cell<bool>,
-    /// A timer runs for the held commits that linger.
-    lingers: Cell<bool>,
-    /// Carries and lists take turns when both wait.
-    carried_last: Cell<bool>,
-    cached_due: Cell<Option<Instant>>,
     metadata_next: Cell<u64>,
-    /// A checkpoint waits for what was appended up to this ticket.
-    drain_upto: Cell<u64>,
-    /// Up to this ticket nothing waits for a new file on a disk that has no room for one:
-    /// metadata and log starts, since they delete, and what came before them.
-    through_upto: Cell<u64>,
-    /// What was gathered finds no place in the ring.
-    starved: Cell<bool>,
     stopping: Cell<bool>,
     stopped: Cell<bool>,
     room_waits: Cell<u64>,
+    pub(crate) bells: Bells,
+}
+
+/// What the WAL's tasks, and those that wait for them, are woken with.
+#[derive(Default)]
+pub(crate) struct Bells {
     /// For the flusher: something was gathered, a slot or a file is free, or it shall stop.
     work: Notify,
     /// For the tasks that write.
@@ -131,6 +112,51 @@ pub(crate) struct Wal {
     ended: Notify,
     /// For those who must not wait for a file to be freed.
     starving: Notify,
+    /// Write-behind need not be rung whenever something has become durable.
+    pub(crate) behind_rests: Cell<bool>,
+}
+
+/// Which commits get a place in the ring when places are short.
+#[derive(Default)]
+struct Turns {
+    /// Carries and lists take turns when both wait.
+    carried_last: Cell<bool>,
+    /// A checkpoint waits for what was appended up to this ticket.
+    drain_upto: Cell<u64>,
+    /// Up to this ticket nothing waits for a new file on a disk that has no room for one:
+    /// metadata and log starts, since they delete, and what came before them.
+    through_upto: Cell<u64>,
+    /// What was gathered finds no place in the ring.
+    starved: Cell<bool>,
+}
+
+/// The configuration's bounds, made to fit each other and the files.
+pub(crate) struct Limits {
+    commit_bytes_max: usize,
+    commits_in_flight_max: usize,
+    pub(crate) pending_bytes_max: usize,
+    /// The largest batch that an append may bring.
+    pub(crate) body_bytes_max: usize,
+    idle_cover: Duration,
+    witness_interval: Duration,
+}
+
+impl Limits {
+    fn of(config: &StorageConfig) -> Self {
+        let body_bytes_max = config.batch_bytes_max();
+        Self {
+            commit_bytes_max: config.commit_bytes_max.min(body_bytes_max),
+            commits_in_flight_max: config.commits_in_flight_max.max(1),
+            // What waits has to fit the file that is kept for draining it.
+            pending_bytes_max: config
+                .pending_bytes_max
+                .min(body_bytes_max / file::usize_of(ring::FREEING_PART))
+                .max(1),
+            idle_cover: Duration::from_millis(config.idle_cover_ms),
+            witness_interval: Duration::from_millis(config.witness_interval_ms),
+            body_bytes_max,
+        }
+    }
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -168,22 +194,12 @@ impl Wal {
         let (first, staging) = futures_util::future::join(first, staging).await;
         let first = first?;
         let ring = Ring::new(config, first);
-        let body_bytes_max = config.batch_bytes_max();
         let wal = Rc::new(Self {
             generation,
             shard,
             cluster_id,
             dir,
-            commit_bytes_max: config.commit_bytes_max.min(body_bytes_max),
-            commits_in_flight_max: config.commits_in_flight_max.max(1),
-            // What waits has to fit the file that is kept for draining it.
-            pending_bytes_max: config
-                .pending_bytes_max
-                .min(body_bytes_max / file::usize_of(ring::FREEING_PART))
-                .max(1),
-            idle_cover: Duration::from_millis(config.idle_cover_ms),
-            witness_interval: Duration::from_millis(config.witness_interval_ms),
-            body_bytes_max,
+            limits: Limits::of(config),
             gather: RefCell::default(),
             progress: RefCell::new(Progress::from_lsn(start.durable_lsn)),
             times: Times::default(),
@@ -191,7 +207,8 @@ impl Wal {
             tail_cache: RefCell::new(TailCache::new(config.tail_cache_bytes())),
             witness,
             staging,
-            held: RefCell::default(),
+            outbox: Outbox::new(),
+            turns: Turns::default(),
             chain: Cell::new(ChainState {
                 before: start.before,
                 last_end_lsn: start.durable_lsn,
@@ -200,36 +217,14 @@ impl Wal {
                 last_completes: 0,
             }),
             checkpoint: Cell::new(0),
-            in_flight: Cell::new(0),
-            spacing: Spacing::new(),
-            leaving: RefCell::default(),
-            behind_waits: Cell::new(true),
-            lingers: Cell::new(false),
-            carried_last: Cell::new(false),
-            cached_due: Cell::new(None),
             metadata_next: Cell::new(metadata_next),
-            drain_upto: Cell::new(0),
-            through_upto: Cell::new(0),
-            starved: Cell::new(false),
             stopping: Cell::new(false),
             stopped: Cell::new(false),
             room_waits: Cell::new(0),
-            work: Notify::new(),
-            leave: Notify::new(),
-            keep: Notify::new(),
-            room: Notify::new(),
-            cached: Notify::new(),
-            behind: Notify::new(),
-            ended: Notify::new(),
-            starving: Notify::new(),
+            bells: Bells::default(),
         });
         wal.spawn_tasks();
         Ok(wal)
-    }
-
-    /// The largest batch that an append may bring.
-    pub(crate) fn body_bytes_max(&self) -> usize {
-        self.body_bytes_max
     }
 
     /// Fixes an item's place in the order. `cached`: it is visible once it outlives the process, and
@@ -243,20 +238,25 @@ impl Wal {
         let seq = self
             .gather
             .borrow_mut()
-            .push(item, need, self.commit_bytes_max);
+            .push(item, need, self.limits.commit_bytes_max);
         if let Some(delay) = cached.filter(|delay| !delay.is_zero())
             && !planted::is(Planted::CachedNeverFlushed)
         {
             let due = now() + delay;
-            if self.cached_due.get().is_none_or(|earlier| due < earlier) {
-                self.cached_due.set(Some(due));
-                self.cached.notify_one();
+            if self
+                .outbox
+                .cached_due
+                .get()
+                .is_none_or(|earlier| due < earlier)
+            {
+                self.outbox.cached_due.set(Some(due));
+                self.bells.cached.notify_one();
             }
         }
         if may_delete {
-            self.through_upto.set(seq);
+            self.turns.through_upto.set(seq);
         }
-        self.work.notify_one();
+        self.bells.work.notify_one();
         Ticket(seq)
     }
 
@@ -275,7 +275,7 @@ impl Wal {
         let mut gather = self.gather.borrow_mut();
         items.into_iter().for_each(|item| gather.push_carry(item));
         drop(gather);
-        self.work.notify_one();
+        self.bells.work.notify_one();
     }
 
     /// The ticket of everything appended so far.
@@ -291,7 +291,7 @@ impl Wal {
     /// A checkpoint counts now: what it says of the WAL may be used.
     pub(crate) fn set_checkpoint(&self, number: u64) {
         self.checkpoint.set(number);
-        self.work.notify_one();
+        self.bells.work.notify_one();
     }
 
     /// Everything that begins below is durable.
@@ -325,7 +325,7 @@ impl Wal {
         }
         self.room_waits.set(self.room_waits.get() + 1);
         loop {
-            let freed = self.room.notified();
+            let freed = self.bells.room.notified();
             if !is_full() || self.stopped.get() {
                 return;
             }
@@ -335,7 +335,7 @@ impl Wal {
 
     /// Whether what no commit has taken is at its bound.
     pub(crate) fn is_pending_full(&self) -> bool {
-        self.gather.borrow().bytes() >= self.pending_bytes_max
+        self.gather.borrow().bytes() >= self.limits.pending_bytes_max
     }
 
     pub(crate) fn room_waits(&self) -> u64 {
@@ -371,23 +371,25 @@ impl Wal {
     /// The oldest file's content is elsewhere, durably, and a durable checkpoint says so.
     pub(crate) fn free_oldest(&self) {
         self.ring.borrow_mut().free_oldest();
-        self.keep.notify_one();
-        self.work.notify_one();
+        self.bells.keep.notify_one();
+        self.bells.work.notify_one();
     }
 
     /// Appends are refused from now on, and those taken before may use what is kept for deletions.
     pub(crate) fn let_through(&self) {
-        self.through_upto.set(self.last_ticket().0);
-        self.room.notify_all();
-        self.work.notify_one();
+        self.turns.through_upto.set(self.last_ticket().0);
+        self.bells.room.notify_all();
+        self.bells.work.notify_one();
     }
 
     /// Makes everything appended so far durable, for a checkpoint: it may take space of the ring
     /// that appends may not.
     pub(crate) async fn drain(self: &Rc<Self>) -> Result<(), StorageError> {
         let ticket = self.last_ticket();
-        self.drain_upto.set(self.drain_upto.get().max(ticket.0));
-        self.work.notify_one();
+        self.turns
+            .drain_upto
+            .set(self.turns.drain_upto.get().max(ticket.0));
+        self.bells.work.notify_one();
         self.durable(ticket).await
     }
 
@@ -396,8 +398,8 @@ impl Wal {
     pub(crate) async fn durable_unless_starved(self: &Rc<Self>) -> Result<bool, StorageError> {
         let mut durable = std::pin::pin!(self.durable(self.last_ticket()));
         loop {
-            let starving = self.starving.notified();
-            if self.starved.get() {
+            let starving = self.bells.starving.notified();
+            if self.turns.starved.get() {
                 return Ok(false);
             }
             let starving = std::pin::pin!(starving);
@@ -420,26 +422,26 @@ impl Wal {
     /// The disk's reserve allows or forbids new files.
     pub(crate) fn set_growth_stopped(&self, stopped: bool) {
         self.ring.borrow_mut().set_growth_stopped(stopped);
-        self.keep.notify_one();
-        self.work.notify_one();
+        self.bells.keep.notify_one();
+        self.bells.work.notify_one();
     }
 
     /// Takes what waits, makes it durable and ends. Nothing may be appended any more.
     pub(crate) async fn shutdown(&self) {
         self.stopping.set(true);
         self.gather.borrow_mut().make_urgent(u64::MAX);
-        self.work.notify_one();
+        self.bells.work.notify_one();
         self.sync_everything();
         while !self.stopped.get() {
-            let ended = self.ended.notified();
+            let ended = self.bells.ended.notified();
             if self.stopped.get() {
                 break;
             }
             ended.await;
         }
-        self.keep.notify_one();
-        self.cached.notify_one();
-        self.behind.notify_all();
+        self.bells.keep.notify_one();
+        self.bells.cached.notify_one();
+        self.bells.behind.notify_all();
         let files: Vec<_> = self.ring.borrow().files().cloned().collect();
         for file in files {
             file.close().await;
@@ -476,7 +478,7 @@ impl Wal {
 
     /// When the commits behind one that takes long hold this much, no other follows them.
     pub(crate) fn ahead_bytes_max(&self) -> usize {
-        2 * self.commits_in_flight_max * self.commit_bytes_max
+        2 * self.limits.commits_in_flight_max * self.limits.commit_bytes_max
     }
 
     /// The most that commits cost the tail cache which are not written: the last one may take a
@@ -494,7 +496,7 @@ impl Wal {
         self.progress.borrow().check_invariants();
         self.ring.borrow().check_invariants();
         self.tail_cache.borrow().check_invariants();
-        assert!(self.in_flight.get() <= self.commits_in_flight_max);
+        assert!(self.outbox.in_flight.get() <= self.limits.commits_in_flight_max);
     }
 }
 
@@ -534,67 +536,10 @@ impl std::fmt::Debug for Wal {
             .field("gathered_bytes", &self.gather.borrow().bytes())
             .field("last_ticket", &self.last_ticket())
             .field("progress", &self.progress.borrow())
-            .field("in_flight", &self.in_flight.get())
-            .field("drain_upto", &self.drain_upto.get())
-            .field("starved", &self.starved.get())
-            .field("cached_due", &self.cached_due.get())
+            .field("in_flight", &self.outbox.in_flight.get())
+            .field("drain_upto", &self.turns.drain_upto.get())
+            .field("starved", &self.turns.starved.get())
+            .field("cached_due", &self.outbox.cached_due.get())
             .finish()
-    }
-}
-
-/// A wait until a commit and all before it have come so far; see
-/// [`Storage::written`](crate::Storage::written) and [`Storage::durable`](crate::Storage::durable).
-#[must_use = "it waits only when it is awaited"]
-pub struct Reached {
-    wal: Rc<Wal>,
-    ticket: u64,
-    durable: bool,
-    /// Its place among those who wait.
-    id: Option<u64>,
-}
-
-impl Reached {
-    fn new(wal: &Rc<Wal>, ticket: Ticket, durable: bool) -> Self {
-        Self {
-            wal: Rc::clone(wal),
-            ticket: ticket.0,
-            durable,
-            id: None,
-        }
-    }
-}
-
-impl Future for Reached {
-    type Output = Result<(), StorageError>;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let id = {
-            let mut progress = self.wal.progress.borrow_mut();
-            let (reached, waiters) = match self.durable {
-                true => (progress.durable_ticket, &mut progress.durable_waiters),
-                false => (progress.written_ticket, &mut progress.written_waiters),
-            };
-            if reached >= self.ticket {
-                return Poll::Ready(Ok(()));
-            }
-            if self.wal.stopped.get() {
-                return Poll::Ready(Err(StorageError::ShuttingDown));
-            }
-            waiters.register(self.ticket, self.id, cx.waker())
-        };
-        self.id = Some(id);
-        Poll::Pending
-    }
-}
-
-impl Drop for Reached {
-    fn drop(&mut self) {
-        if let Some(id) = self.id {
-            let mut progress = self.wal.progress.borrow_mut();
-            match self.durable {
-                true => progress.durable_waiters.forget(self.ticket, id),
-                false => progress.written_waiters.forget(self.ticket, id),
-            }
-        }
     }
 }

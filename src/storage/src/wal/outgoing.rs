@@ -8,6 +8,8 @@
 //! or another sync covers it. A failed write or sync ends the process: the kernel may have dropped
 //! the page, so there is no safe retry.
 
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::time::Duration;
@@ -19,6 +21,7 @@ use tailwater_shards::{
 
 use super::progress::Advance;
 use super::ring::{FREE_FROM_PERCENT, Placement};
+use super::spacing::Spacing;
 use super::tenant::WalPosition;
 use super::{Ticket, Wal};
 
@@ -28,6 +31,33 @@ const LINGER: Duration = Duration::from_millis(1);
 
 /// With more than this held none lingers: each takes whole blocks of the WAL.
 const LINGERING_MAX: usize = 32;
+
+/// The commits that are built, and not yet written and synced.
+pub(super) struct Outbox {
+    /// Those that wait for their write, in their order; bounded as what is unwritten is.
+    pub(super) held: RefCell<VecDeque<Outgoing>>,
+    /// Those that a task is to write now.
+    leaving: RefCell<VecDeque<Outgoing>>,
+    pub(super) in_flight: Cell<usize>,
+    pub(super) spacing: Spacing,
+    /// A timer runs for the held commits that linger.
+    lingers: Cell<bool>,
+    /// When the first write-cached bytes have to be synced.
+    pub(super) cached_due: Cell<Option<Instant>>,
+}
+
+impl Outbox {
+    pub(super) fn new() -> Self {
+        Self {
+            held: RefCell::default(),
+            leaving: RefCell::default(),
+            in_flight: Cell::new(0),
+            spacing: Spacing::new(),
+            lingers: Cell::new(false),
+            cached_due: Cell::new(None),
+        }
+    }
+}
 
 /// What one write brings to the disk: a commit, or some that follow each other.
 pub(super) struct Outgoing {
@@ -72,28 +102,28 @@ impl Wal {
     /// Has the commit written, at once or when one before it has been; with others, if it may linger.
     pub(super) fn send(self: &Rc<Self>, outgoing: Outgoing) {
         if self.ring.borrow().wants_keeper() {
-            self.keep.notify_one();
+            self.bells.keep.notify_one();
         }
-        self.held.borrow_mut().push_back(outgoing);
+        self.outbox.held.borrow_mut().push_back(outgoing);
         self.carry_out_held();
     }
 
     /// What is held after that leaves as soon as a write has ended, or when it has lingered.
     fn carry_out_held(self: &Rc<Self>) {
-        while self.in_flight.get() < self.commits_in_flight_max
+        while self.outbox.in_flight.get() < self.limits.commits_in_flight_max
             && let Some(next) = self.next_due()
         {
-            self.in_flight.set(self.in_flight.get() + 1);
-            self.leaving.borrow_mut().push_back(next);
-            self.leave.notify_one();
+            self.outbox.in_flight.set(self.outbox.in_flight.get() + 1);
+            self.outbox.leaving.borrow_mut().push_back(next);
+            self.bells.leave.notify_one();
         }
     }
 
     /// Writes what leaves, for ever: as many tasks do as commits may be under way.
     pub(super) async fn carry_out(self: Rc<Self>) {
         loop {
-            let rung = self.leave.notified();
-            let mut next = self.leaving.borrow_mut().pop_front();
+            let rung = self.bells.leave.notified();
+            let mut next = self.outbox.leaving.borrow_mut().pop_front();
             if next.is_none() {
                 if self.stopped.get() {
                     return;
@@ -104,9 +134,9 @@ impl Wal {
             while let Some(outgoing) = next {
                 self.write(outgoing).await;
                 next = self.next_due();
-                self.work.notify_one();
+                self.bells.work.notify_one();
             }
-            self.in_flight.set(self.in_flight.get() - 1);
+            self.outbox.in_flight.set(self.outbox.in_flight.get() - 1);
         }
     }
 
@@ -115,7 +145,7 @@ impl Wal {
         let Some(until) = self.lingers_until() else {
             return self.next_held();
         };
-        if !self.lingers.replace(true) {
+        if !self.outbox.lingers.replace(true) {
             spawn("wal-linger", Rc::clone(self).linger(until)).detach();
         }
         None
@@ -124,11 +154,11 @@ impl Wal {
     /// Until when what is held is in nobody's way: the staging ring has it, it is little, and nobody
     /// waits for it on the disk.
     fn lingers_until(&self) -> Option<Instant> {
-        let held = self.held.borrow();
+        let held = self.outbox.held.borrow();
         let first = held.front()?;
         let progress = self.progress.borrow();
         let is_little = held.len() <= LINGERING_MAX
-            && progress.unwritten_bytes() < self.commit_bytes_max as u64;
+            && progress.unwritten_bytes() < self.limits.commit_bytes_max as u64;
         let until = first.built + LINGER;
         (is_little && progress.is_only_kept_from(*first.ids.start()) && now() < until)
             .then_some(until)
@@ -136,19 +166,20 @@ impl Wal {
 
     async fn linger(self: Rc<Self>, until: Instant) {
         sleep_until(until).await;
-        self.lingers.set(false);
+        self.outbox.lingers.set(false);
         self.carry_out_held();
     }
 
     /// The commits that have waited longest, as many as one write takes.
     fn next_held(&self) -> Option<Outgoing> {
-        let mut held = self.held.borrow_mut();
+        let mut held = self.outbox.held.borrow_mut();
         let mut bytes = 0;
         let mut parts: Vec<Outgoing> = Vec::new();
         while let Some(next) = held.front() {
             bytes += next.buf.len();
-            let joins =
-                |last: &Outgoing| last.is_followed_by(next) && bytes <= self.commit_bytes_max;
+            let joins = |last: &Outgoing| {
+                last.is_followed_by(next) && bytes <= self.limits.commit_bytes_max
+            };
             if !parts.last().is_none_or(joins) {
                 break;
             }
@@ -191,7 +222,7 @@ impl Wal {
         if !at_once {
             self.sync_if_wanted(ids).await;
         }
-        self.spacing.came_through(began);
+        self.outbox.spacing.came_through(began);
     }
 
     /// Has the staging ring take what is built, if somebody waits for no more than that.
@@ -237,7 +268,7 @@ impl Wal {
         count(Counter::Flushes);
         let advance = self.progress.borrow_mut().end_sync(&ids);
         self.tell(advance);
-        self.work.notify_one();
+        self.bells.work.notify_one();
     }
 
     /// First every end moves, then the observers see all of them, then waiters wake.
@@ -300,8 +331,10 @@ impl Wal {
             let unwritten_lsn = self.progress.borrow().unwritten_lsn();
             self.tail_cache.borrow_mut().shrink(unwritten_lsn);
         }
-        if any_durable && (self.behind_waits.get() || self.used_percent() >= FREE_FROM_PERCENT) {
-            self.behind.notify_one();
+        if any_durable
+            && (!self.bells.behind_rests.get() || self.used_percent() >= FREE_FROM_PERCENT)
+        {
+            self.bells.behind.notify_one();
         }
     }
 
@@ -323,8 +356,8 @@ impl Wal {
 
     /// Has the timer's task sync what is wanted: it holds no borrow and may await.
     fn cached_now(&self) {
-        self.cached_due.set(Some(tailwater_shards::now()));
-        self.cached.notify_one();
+        self.outbox.cached_due.set(Some(tailwater_shards::now()));
+        self.bells.cached.notify_one();
     }
 
     /// Everything built or waiting is to be made durable now.
@@ -337,8 +370,8 @@ impl Wal {
     /// Syncs write-cached commits when the first of them comes due.
     pub(super) async fn sync_cached(self: Rc<Self>) {
         while !self.stopped.get() {
-            let rung = self.cached.notified();
-            let Some(due) = self.cached_due.get() else {
+            let rung = self.bells.cached.notified();
+            let Some(due) = self.outbox.cached_due.get() else {
                 rung.await;
                 continue;
             };
@@ -350,7 +383,7 @@ impl Wal {
                 .await;
                 continue;
             }
-            self.cached_due.set(None);
+            self.outbox.cached_due.set(None);
             let last = {
                 let mut progress = self.progress.borrow_mut();
                 let last = progress.last_id();

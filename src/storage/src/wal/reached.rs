@@ -1,0 +1,65 @@
+//! The wait for a commit.
+
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll};
+
+use super::{Ticket, Wal};
+use crate::error::StorageError;
+
+/// A wait until a commit and all before it have come so far; see
+/// [`Storage::written`](crate::Storage::written) and [`Storage::durable`](crate::Storage::durable).
+#[must_use = "it waits only when it is awaited"]
+pub struct Reached {
+    wal: Rc<Wal>,
+    ticket: u64,
+    durable: bool,
+    /// Its place among those who wait.
+    id: Option<u64>,
+}
+
+impl Reached {
+    pub(super) fn new(wal: &Rc<Wal>, ticket: Ticket, durable: bool) -> Self {
+        Self {
+            wal: Rc::clone(wal),
+            ticket: ticket.0,
+            durable,
+            id: None,
+        }
+    }
+}
+
+impl Future for Reached {
+    type Output = Result<(), StorageError>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let id = {
+            let mut progress = self.wal.progress.borrow_mut();
+            let (reached, waiters) = match self.durable {
+                true => (progress.durable_ticket, &mut progress.durable_waiters),
+                false => (progress.written_ticket, &mut progress.written_waiters),
+            };
+            if reached >= self.ticket {
+                return Poll::Ready(Ok(()));
+            }
+            if self.wal.stopped.get() {
+                return Poll::Ready(Err(StorageError::ShuttingDown));
+            }
+            waiters.register(self.ticket, self.id, cx.waker())
+        };
+        self.id = Some(id);
+        Poll::Pending
+    }
+}
+
+impl Drop for Reached {
+    fn drop(&mut self) {
+        if let Some(id) = self.id {
+            let mut progress = self.wal.progress.borrow_mut();
+            match self.durable {
+                true => progress.durable_waiters.forget(self.ticket, id),
+                false => progress.written_waiters.forget(self.ticket, id),
+            }
+        }
+    }
+}

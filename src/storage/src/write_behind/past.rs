@@ -1,0 +1,109 @@
+//! Makes a shard independent of the files of past generations, and removes them.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use futures_util::StreamExt;
+use tailwater_shards::dir;
+
+use super::{clear, needs};
+use crate::checkpoint::reader;
+use crate::checkpoint::take::checkpoint;
+use crate::error::StorageError;
+use crate::ids::Generation;
+use crate::log::Log;
+use crate::recovery::Handoff;
+use crate::storage::Shared;
+use crate::wal::file::{WalFile, WalName};
+use crate::wal::ring::FREE_FROM_PERCENT;
+use crate::wal::witness;
+
+/// What is left of past generations.
+pub(crate) struct Past {
+    /// This shard still needs their WAL or checkpoint files.
+    pub(crate) is_needed: Cell<bool>,
+    /// No shard does: the files may go.
+    pub(super) is_removable: Cell<bool>,
+    handoff: Arc<Handoff>,
+}
+
+impl Past {
+    pub(crate) fn new(is_needed: bool, handoff: Arc<Handoff>) -> Self {
+        Self {
+            is_needed: Cell::new(is_needed),
+            is_removable: Cell::new(false),
+            handoff,
+        }
+    }
+}
+
+/// Makes this shard independent of past generations' files, and with the last shard removes them.
+pub(super) async fn retire_past(shared: &Rc<Shared>) -> Result<(), StorageError> {
+    if shared.wal.shard == 0 && shared.checkpoints.metadata.borrow().snapshot.is_none() {
+        // The metadata is in the past's WAL until a snapshot can be taken.
+        return Ok(());
+    }
+    let current = shared.generation;
+    let is_old = |file: &WalFile| file.name.generation < current;
+    let logs: Vec<Log> = shared.logs.borrow().values().cloned().collect();
+    if shared.wal.is_starved() || shared.wal.used_percent() >= FREE_FROM_PERCENT {
+        // Carrying takes room: some is made first.
+        return Ok(());
+    }
+    Box::pin(clear(shared, &logs, true, is_old)).await?;
+    if needs(&logs, is_old) {
+        shared.wal.bells.behind.notify_one();
+        return Ok(());
+    }
+    if !Box::pin(checkpoint(shared, None, false)).await? {
+        return Ok(());
+    }
+    shared.past.is_needed.set(false);
+    shared.past.handoff.retired();
+    if shared.wal.shard == 0 {
+        let shared = Rc::clone(shared);
+        tailwater_shards::spawn("retire-past", async move {
+            shared.past.handoff.all_retired.triggered().await;
+            shared.past.is_removable.set(true);
+            shared.wal.bells.behind.notify_one();
+        })
+        .detach();
+    }
+    Ok(())
+}
+
+/// First a durable checkpoint says that nothing below this generation is needed; then the files
+/// go, in any order.
+pub(super) async fn remove_past(shared: &Rc<Shared>) -> Result<(), StorageError> {
+    if !Box::pin(checkpoint(shared, None, true)).await? {
+        return Ok(());
+    }
+    shared.past.is_removable.set(false);
+    shared.checkpoints.seals.borrow_mut().clear();
+    let wal_dir = shared.config.wal_path();
+    let entries = dir::list(&wal_dir)
+        .await
+        .map_err(StorageError::io("cannot list", &wal_dir))?;
+    let mut old: Vec<_> = entries
+        .iter()
+        .filter(|entry| {
+            let file = WalName::parse(&entry.name).map(|name| name.generation);
+            let generation = file.or_else(|| Some(witness::parse_name(&entry.name)?.0));
+            generation.is_some_and(|generation| generation < shared.generation)
+        })
+        .map(|entry| wal_dir.join(&entry.name))
+        .collect();
+    let is_past = |generation: &Generation| *generation < shared.generation;
+    for ((generation, _), paths) in reader::list(&shared.config.data_dir).await? {
+        if is_past(&generation) {
+            old.extend(paths);
+        }
+    }
+    for path in old {
+        dir::remove_file(&path)
+            .await
+            .map_err(StorageError::io("cannot remove", &path))?;
+    }
+    Ok(())
+}
