@@ -5,7 +5,7 @@ use crate::config::{
     ConfigResource,
 };
 use crate::coordinator::{self, CoordinatorMemory, Coordinators, Hosted};
-use crate::fetch::{FetchOutcome, FetchRequest, HeldReply, ReplyMemory, SessionCache};
+use crate::fetch::{FetchOutcome, FetchRequest, Fetches, HeldReply, ReplyMemory};
 use crate::group::{self, GroupAnswer};
 use crate::messages::{ShardReply, ShardRequest};
 use crate::metadata::{
@@ -44,19 +44,12 @@ pub type BrokerMeshEnds = MeshEnds<ShardRequest, ShardReply>;
 /// How many requests may be under way from one shard to another. One more waits, and with it the
 /// connection that has it.
 const MESH_CREDITS: usize = 256;
-/// How many fetches of a shard may be forwarded to their sessions' shards at once: each may park
-/// there, and hold its credit as long. One more is told that its session is not found, so its
-/// client begins a new one, here.
-pub(crate) const FORWARDED_FETCHES_MAX: u64 = 64;
 /// How many changes of metadata a shard may have under way at the controller's: they are carried out
 /// one after the other, and each holds its credit until it is durable. One more waits here, and
 /// holds none that a produce waits for.
 pub(crate) const CHANGES_MAX: u64 = 16;
 /// The same for what may have to wait for the owner's disk: offsets by time, deletions of records.
 pub(crate) const DISK_ASKS_MAX: u64 = 64;
-
-/// A shard's reply memory, unless something else is said.
-const REPLY_BYTES_DEFAULT: u64 = 256 << 20;
 
 /// A mesh for the brokers of that many shards: one element for each.
 pub fn broker_mesh(shards: u16) -> Vec<BrokerMeshEnds> {
@@ -102,7 +95,7 @@ pub(crate) struct Inner {
     pub(crate) mesh: BrokerMesh,
     pub(crate) storage: Storage,
     pub(crate) partitions: RefCell<PartitionTable>,
-    pub(crate) sessions: RefCell<SessionCache>,
+    pub(crate) fetches: Fetches,
     /// The coordinators of the groups whose partitions this shard owns.
     pub(crate) groups: Coordinators<Groups>,
     /// The same of transactional ids.
@@ -112,21 +105,16 @@ pub(crate) struct Inner {
     pub(crate) workspace: RefCell<Workspace>,
     /// Held by the append whose turn it is while the log has no room.
     pub(crate) append_gate: Semaphore,
-    /// Bounds fetches forwarded to their sessions' shards.
-    pub(crate) forwarded_fetches: Semaphore,
     /// Bounds changes of metadata that the controller is asked for.
     pub(crate) changes: Semaphore,
     /// Bounds what other shards are asked for that may wait for their disks.
     pub(crate) disk_asks: Semaphore,
-    /// What fetched records may hold.
-    pub(crate) replies: RefCell<ReplyMemory>,
     pub(crate) producer_ids: ProducerIds,
     /// On shard 0 only.
     pub(crate) controller: Option<ControllerService>,
     pub(crate) stopping: Notify,
     is_stopping: Cell<bool>,
     pub(crate) image: RefCell<Arc<MetadataImage>>,
-    watch_sets: Cell<u64>,
 }
 
 impl Broker {
@@ -143,7 +131,7 @@ impl Broker {
     ) -> Result<Self, BrokerError> {
         let (shard, shards) = (mesh.shard(), mesh.shards());
         let image = Arc::new(seed.metadata.image().clone());
-        let sessions = SessionCache::new(image.settings().fetch_sessions_max, shard, shards);
+        let fetches = Fetches::new(image.settings().fetch_sessions_max, shard, shards);
         let controller = (shard == ShardId(0)).then(|| {
             let controller =
                 Controller::new(seed.metadata, seed.generation.0, config.nodes.clone());
@@ -158,23 +146,20 @@ impl Broker {
             data_dir: config.data_dir.clone(),
             mesh,
             partitions: RefCell::default(),
-            sessions: RefCell::new(sessions),
+            fetches,
             groups: Coordinators::new(),
             transactions: Coordinators::new(),
             coordinator_memory: CoordinatorMemory::new(storage.clone()),
             storage,
             workspace: RefCell::new(Workspace::new()),
             append_gate: Semaphore::new(1),
-            forwarded_fetches: Semaphore::new(FORWARDED_FETCHES_MAX),
             changes: Semaphore::new(CHANGES_MAX),
             disk_asks: Semaphore::new(DISK_ASKS_MAX),
-            replies: RefCell::new(ReplyMemory::new(REPLY_BYTES_DEFAULT)),
             producer_ids: ProducerIds::new(),
             controller,
             stopping: Notify::new(),
             is_stopping: Cell::new(false),
             image: RefCell::new(image.clone()),
-            watch_sets: Cell::new(0),
         });
         if let Some(service) = &inner.controller {
             let controller = service.controller();
@@ -242,7 +227,7 @@ impl Broker {
     /// the future forgets the fetch. Versions without sessions (below 7) have session 0 and
     /// epoch -1.
     pub async fn fetch(&self, request: FetchRequest) -> FetchOutcome {
-        fetch::fetch(&self.inner, self.reach, request).await
+        self.fetch_within(request, &|| false).await.0
     }
 
     /// As [`Broker::fetch`], with the reply memory that the records hold: to be kept until the
@@ -253,17 +238,14 @@ impl Broker {
         request: FetchRequest,
         lags: &dyn Fn() -> bool,
     ) -> (FetchOutcome, Option<HeldReply>) {
-        fetch::fetch_within(&self.inner, self.reach, request, lags).await
+        fetch::fetch(&self.inner, self.reach, request, lags).await
     }
 
     /// Bounds what fetched records may hold on this shard, and a sixteenth of it fetch sessions; to be said
     /// before the first fetch.
     pub fn bound_replies(&self, bytes_max: u64) -> ReplyMemory {
-        let sessions = bytes_max / 16;
-        self.inner.sessions.borrow_mut().bound(sessions);
-        let memory = ReplyMemory::new(bytes_max - sessions);
-        *self.inner.replies.borrow_mut() = memory.clone();
-        memory
+        self.inner.fetches.bound(bytes_max);
+        self.inner.fetches.memory()
     }
 
     /// Bounds what the groups of this shard may hold; to be said before the first is asked for.
@@ -429,7 +411,7 @@ impl Broker {
     pub fn check_invariants(&self) {
         let inner = &self.inner;
         inner.image.borrow().check_invariants();
-        inner.sessions.borrow().check_invariants();
+        inner.fetches.check_invariants();
         let bytes = inner.groups.check_invariants() + inner.transactions.check_invariants();
         assert_eq!(
             bytes,
@@ -473,13 +455,6 @@ impl Inner {
         }
         let epoch = self.generation.0.saturating_sub(topic.created_generation);
         i32::try_from(epoch).unwrap_or(i32::MAX)
-    }
-
-    /// A number for a set of watches that no other set of any shard has.
-    pub(crate) fn next_watch_set(&self) -> u64 {
-        let count = self.watch_sets.get() + 1;
-        self.watch_sets.set(count);
-        (u64::from(self.shard.0) << 48) | count
     }
 
     /// Removes what that set watches.

@@ -97,7 +97,7 @@ fn answer_later(broker: Rc<Inner>, request: ShardRequest) -> Answer<ShardReply> 
         match request {
             ShardRequest::Fetch(request) => {
                 let taken = now();
-                let outcome = fetch(&broker, Reach::All, *request).await;
+                let (outcome, _) = fetch(&broker, Reach::All, *request, &|| false).await;
                 ShardReply::Fetched(Box::new(outcome), now() - taken)
             }
             ShardRequest::ListOffsets(isolation, queries) => {

@@ -4,7 +4,7 @@ use super::interest::{Interest, Slot};
 use super::looked::Looked;
 use super::memory::SLACK_BYTES;
 use super::read::{ReadOutcome, ReadPart, ReadRequest, Reading, read};
-use super::wait::Terms;
+use super::rounds::Terms;
 use crate::broker::Inner;
 use crate::messages::{ShardReply, ShardRequest};
 use crate::metadata::{MetadataImage, TopicKey};
@@ -84,7 +84,7 @@ pub(super) async fn look(
     };
     ask_all(broker, terms, shares, request_of, &mut found).await;
     let mut looked = Looked::new(found);
-    let found: usize = looked.values().map(|outcome| outcome.bytes).sum();
+    let found = looked.bytes();
     assert!(owners == 1 || found <= bytes_max, "read more than asked");
     if takes == Takes::Little && starved_first(&ready, &looked).is_some() {
         return None;

@@ -44,9 +44,22 @@ impl Looked {
         self.found.iter_mut().map(|(_, outcome)| outcome)
     }
 
+    /// The bytes of all records.
+    pub(super) fn bytes(&self) -> usize {
+        self.values().map(|outcome| outcome.bytes).sum()
+    }
+
+    /// Lets go of the records: the next round finds them again.
+    pub(super) fn forget_records(&mut self) {
+        for outcome in self.values_mut() {
+            outcome.records = Vec::new();
+            outcome.bytes = 0;
+        }
+    }
+
     /// Takes over what was found since: of a place that was looked at again the later outcome counts.
     pub(super) fn update(&mut self, later: Looked) {
-        if self.found.is_empty() {
+        if self.iter().all(|(place, _)| later.get(*place).is_some()) {
             *self = later;
             return;
         }

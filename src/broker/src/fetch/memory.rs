@@ -177,6 +177,12 @@ impl HeldReply {
         self.permit.count()
     }
 
+    /// How much of it records may take.
+    pub(super) fn record_bytes(&self) -> usize {
+        let bytes = usize::try_from(self.bytes()).unwrap_or(usize::MAX);
+        bytes.saturating_sub(SLACK_BYTES)
+    }
+
     /// Gives back all but `bytes` of it.
     pub fn shrink_to(&mut self, bytes: u64) {
         self.permit.shrink_to(bytes);

@@ -1,12 +1,14 @@
 //! Fetch: sessions, reads over all owners, parking until there is enough.
 
+mod fetches;
 mod interest;
 mod look;
 mod looked;
 mod memory;
 mod read;
+mod rounds;
+mod scope;
 mod session;
-mod wait;
 
 use crate::metadata::TopicKey;
 use crate::offsets::Isolation;
@@ -116,7 +118,20 @@ impl FetchedPartition {
     }
 }
 
+impl From<BrokerError> for FetchOutcome {
+    /// Of a fetch that has failed as a whole.
+    fn from(error: BrokerError) -> Self {
+        Self {
+            error: Some(error),
+            ..Self::default()
+        }
+    }
+}
+
+#[cfg(test)]
+pub(crate) use fetches::FORWARDED_FETCHES_MAX;
+pub(crate) use fetches::{Fetches, fetch};
 pub use memory::{FETCH_BYTES_FREE, HeldReply, Queued, ReplyMemory};
 pub(crate) use read::{ReadOutcome, ReadRequest, read, visible_end};
+#[cfg(test)]
 pub(crate) use session::SessionCache;
-pub(crate) use wait::{fetch, fetch_within};

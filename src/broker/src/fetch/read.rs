@@ -70,12 +70,6 @@ pub(crate) struct ReadOutcome {
 }
 
 impl ReadOutcome {
-    /// Lets go of what was read.
-    pub(crate) fn forget_records(&mut self) {
-        self.records = Vec::new();
-        self.bytes = 0;
-    }
-
     /// Nothing was read because of that.
     pub(crate) fn failed(error: BrokerError) -> Self {
         Self {

@@ -264,7 +264,7 @@ fn who_reads_little_or_nothing_does_not_wait_in_the_line_for_reply_memory() {
     machine.produce(0, "t", 0, -1, batch(&[&large])).unwrap();
     // Others hold all of it, and stand still.
     let held = machine.on(0, |broker| async move {
-        let memory = broker.inner.replies.borrow().clone();
+        let memory = broker.inner.fetches.memory();
         memory.reserve(memory.reply_bytes_max(), false).await
     });
     let everything: Vec<_> = (0..4).map(|partition| ("t", partition, 0)).collect();
@@ -305,7 +305,7 @@ fn who_would_have_to_read_the_disk_waits_in_the_line_for_reply_memory_however_li
     }
     machine.produce(0, "t", 1, -1, batch(&["y"])).unwrap();
     let held = machine.on(0, |broker| async move {
-        let memory = broker.inner.replies.borrow().clone();
+        let memory = broker.inner.fetches.memory();
         memory.reserve(memory.reply_bytes_max(), false).await
     });
     let waits = machine.begin_fetch(0, parked(&[("t", 0, 0)], 1));

@@ -1,6 +1,6 @@
 use super::harness::*;
-use crate::broker::FORWARDED_FETCHES_MAX;
 use crate::error_code as code;
+use crate::fetch::FORWARDED_FETCHES_MAX;
 use crate::fetch::{FetchOutcome, FetchPartition, FetchRequest, SessionCache};
 use crate::metadata::TopicKey;
 

@@ -1,0 +1,149 @@
+//! Which partitions a fetch is about: those that it names, or those of its session (KIP-227).
+
+use super::FetchRequest;
+use super::interest::Interest;
+use super::session::{FINAL_EPOCH, INITIAL_EPOCH, InUse};
+use crate::BrokerError;
+use crate::broker::Inner;
+use crate::messages::ShardRequest;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use tailwater_shards::{ShardId, now, random_u64, spawn};
+use tailwater_storage::TopicPartition;
+
+#[allow(
+    clippy::large_enum_variant,
+    reason = "there is one for each fetch, in its future"
+)]
+pub(super) enum Scope {
+    /// The partitions of the request.
+    Full {
+        interest: RefCell<Interest>,
+        wants_session: bool,
+    },
+    /// Those of a session, with the request's changes.
+    Incremental(InUse),
+}
+
+impl Scope {
+    /// Takes the request's partitions.
+    ///
+    /// # Errors
+    /// A session that is unknown, in use, at another epoch, or has outgrown the sessions' memory.
+    pub(super) async fn open(
+        broker: &Rc<Inner>,
+        request: &mut FetchRequest,
+    ) -> Result<Self, BrokerError> {
+        let (id, epoch) = (request.session_id, request.session_epoch);
+        let sessions = &broker.fetches.sessions;
+        if epoch != INITIAL_EPOCH && epoch != FINAL_EPOCH {
+            let session = sessions
+                .borrow_mut()
+                .resume(id, epoch, request.uses_topic_ids, now())?;
+            let before = session.interest.borrow().len();
+            update(broker, &session, request).await;
+            let after = session.interest.borrow().len();
+            if after > before && !sessions.borrow().has_room_for(0) {
+                end_session(broker, id);
+                return Err(BrokerError::FetchSessionIdNotFound { id });
+            }
+            // A session of which nothing is left ends.
+            if after > 0 {
+                return Ok(Self::Incremental(session));
+            }
+        }
+        end_session(broker, id);
+        let partitions = std::mem::take(&mut request.partitions);
+        Ok(Self::Full {
+            wants_session: epoch == INITIAL_EPOCH && !partitions.is_empty(),
+            interest: RefCell::new(Interest::new(broker.fetches.next_watch_set(), partitions)),
+        })
+    }
+
+    pub(super) fn interest(&self) -> &RefCell<Interest> {
+        match self {
+            Self::Full { interest, .. } => interest,
+            Self::Incremental(session) => &session.interest,
+        }
+    }
+
+    /// Whether the watches stay after the answer.
+    pub(super) fn is_standing(&self) -> bool {
+        match self {
+            Self::Full { wants_session, .. } => *wants_session,
+            Self::Incremental(_) => true,
+        }
+    }
+
+    /// The fetch has its answer. Gives the id of the session that goes on, or 0.
+    pub(super) fn close(self, broker: &Rc<Inner>, uses_topic_ids: bool) -> i32 {
+        match self {
+            Self::Incremental(session) => {
+                session.finish();
+                session.id
+            }
+            Self::Full {
+                interest,
+                wants_session: true,
+            } => {
+                let mut sessions = broker.fetches.sessions.borrow_mut();
+                let made =
+                    sessions.create(interest.into_inner(), uses_topic_ids, now(), random_u64);
+                made.inspect_err(|given_back| abandon(broker, given_back))
+                    .map_or(0, |session| session.id)
+            }
+            Self::Full { .. } => 0,
+        }
+    }
+}
+
+fn end_session(broker: &Rc<Inner>, id: i32) {
+    if let Some(session) = broker.fetches.sessions.borrow_mut().remove(id) {
+        abandon(broker, &session.interest.borrow());
+    }
+}
+
+/// Dead markers would be swept, but a standing watch is only replaced by its own set.
+fn abandon(broker: &Rc<Inner>, interest: &Interest) {
+    spawn(
+        "unwatch",
+        unwatch(Rc::clone(broker), interest.id, interest.watched()),
+    )
+    .detach();
+}
+
+/// Takes over what the request changes in the session. What it forgets is unwatched before anything
+/// else is asked of the owners: a later request may watch it again.
+async fn update(broker: &Rc<Inner>, session: &InUse, request: &FetchRequest) {
+    let (set, watched) = {
+        let mut interest = session.interest.borrow_mut();
+        for wanted in &request.partitions {
+            interest.put(wanted.clone());
+        }
+        let mut watched = Vec::new();
+        for (topic, partition) in &request.forgotten {
+            watched.extend(interest.forget(topic, *partition));
+        }
+        (interest.id, watched)
+    };
+    if !watched.is_empty() {
+        Box::pin(unwatch(Rc::clone(broker), set, watched)).await;
+    }
+}
+
+/// Ends standing watches at their owners, before whatever is sent to them once this has returned:
+/// a watch of the same set that came first would end too.
+async fn unwatch(broker: Rc<Inner>, set: u64, watched: Vec<TopicPartition>) {
+    let mut shares: BTreeMap<ShardId, Vec<TopicPartition>> = BTreeMap::new();
+    for tp in watched {
+        shares.entry(broker.owner(tp)).or_default().push(tp);
+    }
+    for (owner, tps) in shares {
+        if owner == broker.shard {
+            broker.unwatch(set, &tps);
+        } else {
+            drop(broker.send(owner, ShardRequest::Unwatch(set, tps)).await);
+        }
+    }
+}
