@@ -1,4 +1,4 @@
-//! The one wait for an acknowledgement: until positions of this shard's partitions are what `acks`
+//! The one wait for an acknowledgement: until positions in this shard's logs are what `acks`
 //! promises.
 //!
 //! What that takes is [`Partition::owes`]'s to say, each time anew: a topic may have become durable that
@@ -15,10 +15,33 @@ use std::task::{Context, Poll, Waker};
 use tailwater_shards::{Instant, Sleep, sleep_until};
 use tailwater_storage::{CommitTimes, Reached, Ticket};
 
-/// An offset of a partition: all below it is waited for.
-pub(crate) struct Position {
-    pub(crate) partition: Rc<Partition>,
-    pub(crate) offset: i64,
+/// What an answer promises.
+pub(crate) enum Position {
+    /// The records of a partition below this offset.
+    Records(Rc<Partition>, i64),
+    /// That a partition starts at this offset or later. Always durably.
+    LogStart(Rc<Partition>, i64),
+    /// The entries of the metadata below this number. Always durably.
+    Metadata(u64),
+}
+
+impl Partition {
+    /// Its records below the offset.
+    pub(crate) fn position(self: &Rc<Self>, offset: i64) -> Position {
+        Position::Records(Rc::clone(self), offset)
+    }
+}
+
+impl Position {
+    /// What has yet to happen: a commit, and how far it has to come.
+    fn owes(&self, broker: &Inner, acks: Acks) -> Option<(Ticket, End)> {
+        let ticket = match self {
+            Self::Records(partition, offset) => return partition.owes(acks, *offset),
+            Self::LogStart(partition, offset) => partition.log().ticket_of_log_start(*offset),
+            Self::Metadata(end) => broker.storage.ticket_of_metadata(*end),
+        };
+        Some((ticket?, End::Durable))
+    }
 }
 
 /// Ends when all positions have passed what `acks` promises, or with REQUEST_TIMED_OUT when that is
@@ -35,19 +58,11 @@ pub(crate) struct Until {
     timer: Option<Sleep>,
 }
 
-/// Until what has no offset is durable, as a log start or metadata: it has the ticket alone.
-pub(crate) async fn logged(broker: &Inner, ticket: Ticket) -> Result<(), BrokerError> {
-    Ok(broker.storage.durable(ticket).await?)
-}
-
 impl Until {
-    /// Until all below that offset is durable, however long that takes: of what the broker writes itself.
-    pub(crate) fn durable(broker: &Rc<Inner>, partition: &Rc<Partition>, offset: i64) -> Self {
+    /// Until the position is durable, however long that takes: of what the broker writes itself.
+    pub(crate) fn durable(broker: &Rc<Inner>, position: Position) -> Self {
         let mut until = Self::new(broker, Acks::Durable, None);
-        until.positions.push(Position {
-            partition: Rc::clone(partition),
-            offset,
-        });
+        until.positions.push(position);
         until
     }
 
@@ -64,6 +79,14 @@ impl Until {
         }
     }
 
+    /// The partitions whose records are waited for.
+    pub(crate) fn partitions(&self) -> impl Iterator<Item = &Partition> {
+        self.positions.iter().filter_map(|position| match position {
+            Position::Records(partition, _) => Some(&**partition),
+            Position::LogStart(..) | Position::Metadata(_) => None,
+        })
+    }
+
     /// Tells the log that somebody waits, though nobody polls this yet.
     pub(crate) fn say_so(&mut self) {
         let _known = self.poll_commits(&mut Context::from_waker(Waker::noop()));
@@ -77,7 +100,7 @@ impl Until {
 
     fn poll_commits(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BrokerError>> {
         loop {
-            let owes = |position: &Position| position.partition.owes(self.acks, position.offset);
+            let owes = |position: &Position| position.owes(&self.broker, self.acks);
             // Commits come through in their order: the last one covers those before it.
             let owed = self.positions.iter().filter_map(owes);
             let Some((ticket, end)) = owed.max_by_key(|(ticket, _)| *ticket) else {

@@ -286,10 +286,21 @@ impl Storage {
     }
 
     /// Appends an entry of the cluster's metadata. Shard 0 only.
-    #[must_use]
     pub fn append_metadata(&self, entry: Bytes) -> Ticket {
         assert_eq!(self.shared.wal.shard, 0, "metadata lives on shard 0");
         self.shared.wal.push_metadata(entry)
+    }
+
+    /// The number that the next entry of the metadata will have.
+    #[must_use]
+    pub fn metadata_end(&self) -> u64 {
+        self.shared.wal.metadata_next()
+    }
+
+    /// A ticket that covers the metadata's entries below this number, while they are not durable.
+    #[must_use]
+    pub fn ticket_of_metadata(&self, end: u64) -> Option<Ticket> {
+        self.shared.wal.ticket_of_metadata(end)
     }
 
     /// Gives the function that checkpoints call for the metadata as of all entries appended.

@@ -390,7 +390,7 @@ async fn finish<M: Hosted>(broker: &Rc<Inner>, wait: Result<Wait<M>, Trouble>) -
     let wait = wait?;
     let settled = wait.slot.settled().await;
     if let Some(offset) = settled.durable {
-        let durable = Until::durable(broker, wait.runtime.partition(), offset).await;
+        let durable = Until::durable(broker, wait.runtime.partition().position(offset)).await;
         durable.map_err(|_| Trouble::NotAvailable)?;
     }
     settled.answer

@@ -67,7 +67,7 @@ async fn read<M: Hosted>(
     let partition = runtime.partition();
     // What a machine before this one has appended is read as well. An error shows in the read.
     let appended = partition.log().appended_end().0;
-    let _ = Until::durable(broker, partition, appended).await;
+    let _ = Until::durable(broker, partition.position(appended)).await;
     // Damage may have taken all that was to be read, so that no read would tell of it.
     let health = partition.log().health();
     health.map_err(ReadError::Corrupt)?;

@@ -15,7 +15,7 @@ use crate::BrokerError;
 use crate::broker::Inner;
 use crate::config::{ConfigChange, ConfigOutcome, ConfigReplacement};
 use crate::messages::ShardRequest;
-use crate::until;
+use crate::until::{Position, Until};
 use futures_util::future::join_all;
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -100,14 +100,13 @@ pub(crate) async fn control(broker: Rc<Inner>, request: ControllerRequest) -> Co
     let service = broker.controller.as_ref().expect("only shard 0 is asked");
     let _turn = service.turn.acquire(1).await;
     let Decision { outcomes, changes } = decide(&mut service.controller.borrow_mut(), request);
-    let mut last = None;
     for change in &changes {
-        last = Some(broker.storage.append_metadata(change.encode()));
+        broker.storage.append_metadata(change.encode());
     }
-    // The last one covers all before it.
-    if let Some(ticket) = last {
+    if !changes.is_empty() {
+        let position = Position::Metadata(broker.storage.metadata_end());
         let early = changes.iter().any(is_answered_early);
-        if !early && let Err(error) = until::logged(&broker, ticket).await {
+        if !early && let Err(error) = Until::durable(&broker, position).await {
             return ControllerReply::Failed(error);
         }
         publish(&broker, service, changes).await;

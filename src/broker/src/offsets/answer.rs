@@ -6,7 +6,7 @@ use crate::broker::Inner;
 use crate::fetch::visible_end;
 use crate::partition::Partition;
 use crate::producer_state::ActiveProducer;
-use crate::until;
+use crate::until::{Position, Until};
 use std::rc::Rc;
 use tailwater_shards::planted::{self, Planted};
 use tailwater_storage::{TimestampHit, TopicPartition};
@@ -120,7 +120,7 @@ pub(crate) async fn answer_delete_records(
     let mut moved = Vec::with_capacity(parts.len());
     for (tp, offset) in parts {
         let partition = broker.partitions.borrow().find(tp);
-        moved.push(partition.and_then(|partition| advance_log_start(&partition, offset)));
+        moved.push(partition.and_then(|partition| advance_log_start(partition, offset)));
     }
     let mut outcomes = Vec::with_capacity(moved.len());
     for outcome in moved {
@@ -128,8 +128,8 @@ pub(crate) async fn answer_delete_records(
             Ok((low_watermark, _)) if planted::is(Planted::LogStartAnsweredEarly) => {
                 Ok(low_watermark)
             }
-            Ok((low_watermark, ticket)) => {
-                let durable = until::logged(&broker, ticket).await;
+            Ok((low_watermark, position)) => {
+                let durable = Until::durable(&broker, position).await;
                 durable.map(|()| low_watermark)
             }
             Err(error) => Err(error),
@@ -139,9 +139,9 @@ pub(crate) async fn answer_delete_records(
 }
 
 fn advance_log_start(
-    partition: &Partition,
+    partition: Rc<Partition>,
     offset: i64,
-) -> Result<(i64, tailwater_storage::Ticket), BrokerError> {
+) -> Result<(i64, Position), BrokerError> {
     partition.check_in_service()?;
     let (log_start, high_watermark) = (partition.log_start(), partition.high_watermark().0);
     let target = if offset == -1 { high_watermark } else { offset };
@@ -152,10 +152,10 @@ fn advance_log_start(
             end: high_watermark,
         });
     }
-    // Also when nothing moves: retention, or another request, may have moved it there just now, and
-    // that is not durable yet.
-    let ticket = partition.log().advance_log_start(target)?;
-    Ok((target.max(log_start), ticket))
+    partition.log().advance_log_start(target)?;
+    // Retention, or another request, may have moved it further just now, and that is not durable yet.
+    let told = target.max(log_start);
+    Ok((told, Position::LogStart(partition, told)))
 }
 
 /// Tells how many bytes partitions hold; -1 for one that is not here.

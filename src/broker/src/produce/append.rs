@@ -99,9 +99,7 @@ impl Appended {
                 outcomes = outcomes.into_iter().map(refuse).collect();
             }
             // Who reads after this answer must see what it acknowledges.
-            for position in &self.until.positions {
-                position.partition.advance();
-            }
+            self.until.partitions().for_each(Partition::advance);
         }
         let times = self.times;
         Poll::Ready(AppendReply { outcomes, times })
@@ -191,8 +189,7 @@ fn append_now(broker: &Rc<Inner>, request: AppendRequest, taken_ns: u64) -> Appe
             done.produced
         }));
     }
-    let is_cached = |position: &Position| position.partition.write_caching();
-    if repeated || acks == Acks::Leader || until.positions.iter().any(is_cached) {
+    if repeated || acks == Acks::Leader || until.partitions().any(Partition::write_caching) {
         // A new batch that has to be durable has its commit synced unasked. Of anything else the log is
         // told now: the first poll may come late, when the connection's earlier answers have left.
         until.say_so();
@@ -267,7 +264,7 @@ fn append_part(
     let offset = last_offset + 1;
     Ok(Done {
         produced,
-        position: Position { partition, offset },
+        position: Position::Records(partition, offset),
         repeated,
     })
 }

@@ -124,7 +124,7 @@ impl Replica {
     /// # Errors
     /// The broker stops.
     pub async fn durable(&self) -> Result<(), BrokerError> {
-        Until::durable(&self.broker.inner, &self.partition, self.end()).await
+        Until::durable(&self.broker.inner, self.partition.position(self.end())).await
     }
 
     /// Moves the log start up to `offset`, or to the end.

@@ -75,7 +75,7 @@ pub(super) fn carry_out(
         runtime.machine() != machine || runtime.is_closed() || broker.is_stopping()
     };
     spawn("transaction end", async move {
-        let decided = Until::durable(&broker, runtime.partition(), durable);
+        let decided = Until::durable(&broker, runtime.partition().position(durable));
         if !planted::is(Planted::MarkersBeforeDecision) && decided.await.is_err() {
             return;
         }
@@ -221,5 +221,5 @@ fn end_one(
     if let Some(groups) = groups {
         groups.transaction_ended(ending.end.producer_id, ending.end.marker.commits);
     }
-    Ok(Position { partition, offset })
+    Ok(Position::Records(partition, offset))
 }

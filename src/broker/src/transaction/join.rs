@@ -98,7 +98,7 @@ async fn ask(
     {
         let runtime = broker.transactions.find(partition);
         let runtime = runtime.ok_or(Trouble::NotCoordinator)?;
-        let durable = Until::durable(broker, runtime.partition(), durable).await;
+        let durable = Until::durable(broker, runtime.partition().position(durable)).await;
         durable.map_err(|_| TransactionError::CoordinatorNotAvailable)?;
     }
     added

@@ -267,6 +267,17 @@ impl Log {
             .map(|(_, ticket)| *ticket)
     }
 
+    /// A ticket that covers the move of the log start up to the offset, while that is not durable.
+    ///
+    /// # Panics
+    /// If its [`Storage`](crate::Storage) is gone.
+    #[must_use]
+    pub fn ticket_of_log_start(&self, offset: i64) -> Option<Ticket> {
+        let shared = self.shared().expect("a ticket is for a storage");
+        let is_owed = self.inner.durable_log_start.get() < offset;
+        shared.wal.ticket_of_marks().filter(|_| is_owed)
+    }
+
     /// Calls `observer` after the written end, the durable end or the log start has moved, and
     /// when the log is taken out of service. It must not block; it may append and read.
     pub fn set_observer(&self, observer: Rc<dyn Fn()>) {

@@ -271,6 +271,19 @@ impl Wal {
         self.metadata_next.get()
     }
 
+    /// The ticket of the last log start or entry of metadata, while it is not durable. A full disk does not
+    /// hold it up.
+    pub(crate) fn ticket_of_marks(&self) -> Option<Ticket> {
+        let last = self.turns.through_upto.get();
+        (last > self.progress.borrow().durable_ticket).then_some(Ticket(last))
+    }
+
+    /// The same, while the metadata's entries below this number are not durable.
+    pub(crate) fn ticket_of_metadata(&self, end: u64) -> Option<Ticket> {
+        let is_owed = self.progress.borrow().durable_metadata_end < end;
+        self.ticket_of_marks().filter(|_| is_owed)
+    }
+
     pub(crate) fn push_carries(&self, items: Vec<CarryItem>) {
         let mut gather = self.gather.borrow_mut();
         items.into_iter().for_each(|item| gather.push_carry(item));

@@ -164,6 +164,8 @@ pub(crate) struct Progress {
     pub(crate) written_ticket: u64,
     pub(crate) durable_ticket: u64,
     pub(crate) durable_lsn: u64,
+    /// Where the metadata end that this process has made durable.
+    pub(crate) durable_metadata_end: u64,
     /// Commits up to this id are to be synced as soon as they are written.
     pub(crate) sync_wanted: u64,
     next_id: u64,
@@ -362,6 +364,7 @@ impl Progress {
             self.kept_prefix -= 1;
             self.durable_ticket = flight.completes;
             self.durable_lsn = flight.end_lsn;
+            self.durable_metadata_end = self.durable_metadata_end.max(flight.metadata_end);
             advance.durable.push(flight);
         }
         self.written_waiters
