@@ -12,7 +12,7 @@ use crate::version::version;
 /// How long the block waits for a shadow's source; clients are served meanwhile.
 const SOURCE_WAIT_MAX: Duration = Duration::from_secs(3);
 
-/// Address, shards and their cores, engine, poll mode, data directory, where operators are answered
+/// Address, shards and their cores, engine, poll mode, memory, data directory, where operators are answered
 /// if anywhere, which keys were set that have no effect here, what was recovered.
 pub(crate) fn start_block(
     running: &RunningServer,
@@ -47,12 +47,14 @@ pub(crate) fn start_block(
          shards    {} on cores {}\n  \
          engine    {engine}, poll {poll}\n  \
          {passed_over}\
+         memory    {}\n  \
          data      {} (cluster {})\n  \
          staging   {}\n\
          {admin}{without_effect}  recovered {}\n{shadow}",
         version(),
         info.cpus.len(),
         cpus.join(","),
+        info.memory,
         info.data_dir.display(),
         info.cluster_id,
         info.staging,

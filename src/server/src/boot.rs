@@ -13,10 +13,8 @@ use uuid::Uuid;
 
 use crate::config::ServerConfig;
 use crate::error::StartError;
+use crate::memory::MemoryPlan;
 use crate::program::Program;
-
-/// The share of a shard's memory, as a divisor, that storage may use for its caches.
-const STORAGE_MEMORY_DIVISOR: u64 = 2;
 
 /// A start that waited this long for the process before says so.
 const WAITED_MS_TOLD: u64 = 500;
@@ -97,8 +95,7 @@ pub(crate) async fn recover(program: &Program) -> Result<Recovery, StartError> {
 
 /// What storage is told.
 pub(crate) fn storage_config(config: &ServerConfig, settings: &BrokerSettings) -> StorageConfig {
-    let shards = config.cpus.len().max(1) as u64;
-    let memory = config.memory_bytes / shards / STORAGE_MEMORY_DIVISOR;
+    let memory = MemoryPlan::of(config).caches;
     let defaults = StorageConfig::new(&config.data_dir);
     StorageConfig {
         wal_dir: config.wal_dir.clone(),
@@ -167,6 +164,6 @@ pub(crate) async fn start(
     };
     let broker = Broker::start(seed.broker, storage.clone(), mesh, &config)
         .map_err(|error| StartError::Storage(error.to_string()))?;
-    broker.bound_coordinators(program.config.group_memory_bytes());
+    broker.bound_coordinators(MemoryPlan::of(&program.config).coordinators);
     Ok(Booted { broker, storage })
 }

@@ -13,9 +13,7 @@ use tailwater_shards::{Engine, Poll};
 
 use crate::error::StartError;
 use crate::identity::host_and_port;
-use crate::limits::{
-    GROUP_MEMORY_BYTES_MIN, GROUP_MEMORY_DIVISOR, REQUEST_MEMORY_BYTES_MIN, REQUEST_MEMORY_DIVISOR,
-};
+use crate::memory::MemoryPlan;
 use crate::request_memory::large_frames_bytes;
 use crate::security::{FirstUser, Protocol, Sasl};
 
@@ -210,22 +208,10 @@ impl ServerConfig {
         self.listeners.iter().any(|own| own.shard_direct.is_some())
     }
 
-    /// What the groups of one shard may hold, in bytes.
-    pub(crate) fn group_memory_bytes(&self) -> u64 {
-        let shards = self.cpus.len().max(1) as u64;
-        (self.memory_bytes / shards / GROUP_MEMORY_DIVISOR).max(GROUP_MEMORY_BYTES_MIN)
-    }
-
-    /// Request memory of one shard, in bytes.
-    pub(crate) fn request_memory_bytes(&self) -> u64 {
-        let shards = self.cpus.len().max(1) as u64;
-        (self.memory_bytes / shards / REQUEST_MEMORY_DIVISOR).max(REQUEST_MEMORY_BYTES_MIN)
-    }
-
     /// The largest frame that is let in: as configured, or what a shard's request memory has for
     /// large frames.
     pub(crate) fn request_bytes_max(&self) -> usize {
-        let held = large_frames_bytes(self.request_memory_bytes());
+        let held = large_frames_bytes(MemoryPlan::of(self).requests);
         let held = usize::try_from(held).unwrap_or(usize::MAX);
         self.limits.request_bytes_max.min(held)
     }

@@ -15,23 +15,23 @@ use futures_util::future::{FutureExt, join_all, select};
 use tailwater_shards::{Accepted, Listener, Mesh, ShardId, count, now, sleep};
 
 use crate::accept::accept;
-use crate::admission::{Admission, Pace, Place, Turned};
 use crate::error::StartError;
 use crate::limits::{LISTEN_RETRY_INTERVAL, LISTEN_RETRY_MAX};
 use crate::program::{Answer, ListenerIndex, Message, Node};
+use crate::seats::{Pace, Seat, Seats, Turned};
 
 /// A shard's part in the ports.
 pub(crate) struct Doors {
     /// Those of shard 0 are the only ones that are used.
-    admission: RefCell<Admission>,
+    seats: RefCell<Seats>,
     /// The shard's own ports, of each listener, from when it listens until it accepts.
     own: RefCell<Vec<Listener>>,
 }
 
 impl Doors {
-    pub(crate) fn new(admission: Admission) -> Self {
+    pub(crate) fn new(seats: Seats) -> Self {
         Self {
-            admission: RefCell::new(admission),
+            seats: RefCell::new(seats),
             own: RefCell::default(),
         }
     }
@@ -123,10 +123,10 @@ impl Node {
         accept(listener, take).await;
     }
 
-    /// A place for a connection from that address on that shard's own port. Runs on shard 0.
-    pub(crate) async fn admit(&self, shard: ShardId, address: IpAddr) -> Result<Place, Turned> {
+    /// A seat for a connection from that address on that shard's own port. Runs on shard 0.
+    pub(crate) async fn admit(&self, shard: ShardId, address: IpAddr) -> Result<Seat, Turned> {
         self.pace(address).await?;
-        self.doors.admission.borrow_mut().admit_to(shard, address)
+        self.doors.seats.borrow_mut().admit_to(shard, address)
     }
 
     /// Leaves a connection waiting, and those behind it, if they come too fast. Runs on shard 0.
@@ -143,7 +143,7 @@ impl Node {
             },
             window: settings.quota_window,
         };
-        let wait = self.doors.admission.borrow_mut().pace(address, &pace)?;
+        let wait = self.doors.seats.borrow_mut().pace(address, &pace)?;
         if wait > Duration::ZERO {
             sleep(wait).await;
         }
@@ -158,15 +158,15 @@ impl Node {
         listener: ListenerIndex,
     ) {
         let paced = self.pace(peer.ip()).await;
-        let admitted = paced.and_then(|()| self.doors.admission.borrow_mut().admit(peer.ip()));
+        let admitted = paced.and_then(|()| self.doors.seats.borrow_mut().admit(peer.ip()));
         match admitted {
             Err(turned) => turn_away(peer, turned),
-            Ok((ShardId(0), place)) => self.serve(accepted, place, listener),
+            Ok((ShardId(0), seat)) => self.serve(accepted, seat, listener),
             // The order of connections means nothing: nobody waits for the answer. A full mesh
             // makes the next connection wait in the listener's backlog.
-            Ok((shard, place)) => {
+            Ok((shard, seat)) => {
                 drop(
-                    mesh.send(shard, Message::Accepted(accepted, place, listener))
+                    mesh.send(shard, Message::Accepted(accepted, seat, listener))
                         .await,
                 );
             }
@@ -182,7 +182,7 @@ impl Node {
         listener: ListenerIndex,
     ) {
         match mesh.call(ShardId(0), Message::Admit(peer.ip())).await {
-            Ok(Answer::Admitted(Ok(place))) => self.serve_direct(accepted, place, listener),
+            Ok(Answer::Admitted(Ok(seat))) => self.serve_direct(accepted, seat, listener),
             Ok(Answer::Admitted(Err(turned))) => turn_away(peer, turned),
             // Shard 0 is going down, and with it the process.
             _ => {}

@@ -6,14 +6,13 @@
 //! from this shard's own image, so that they never wait for a disk or another shard, and for
 //! readers that lag, so that who reads does not wait behind who does not.
 //!
-//! Who holds reply memory never waits for a turn: those who hold can always finish or be closed.
 //! Who waits for a turn while somebody waits for memory counts as waiting for memory too.
 
 use std::cell::Cell;
 
 use tailwater_broker::fetch::{HeldReply, ReplyMemory};
-use tailwater_shards::sync::{Permit, Semaphore};
-use tailwater_wire::{ApiKey, Request};
+use tailwater_shards::sync::Semaphore;
+use tailwater_wire::Request;
 
 use crate::apis::{Answer, Api};
 use crate::handlers::metadata;
@@ -54,14 +53,14 @@ impl LargeReplies {
         }
     }
 
-    /// Waits for the turn of a request whose answer may be large; `None` if it cannot be.
+    /// Waits for the turn of a request whose answer may be large.
     pub(crate) async fn turn(
         &self,
         shard: &Shard,
         context: &RequestContext,
         request: &Request,
         lags: bool,
-    ) -> Option<Permit> {
+    ) {
         let answer = match request {
             Request::UnsupportedApiVersions => Answer::Small,
             Request::Metadata(request) if metadata::creates(shard, request) => Answer::FromOthers,
@@ -71,32 +70,24 @@ impl LargeReplies {
             Answer::FromImage => &self.from_image,
             Answer::FromOthers => &self.others,
             Answer::Small if context.frame_bytes > LARGE_REQUEST_BYTES => &self.others,
-            Answer::Small | Answer::FromMembers | Answer::Charged => return None,
+            Answer::Small | Answer::FromMembers | Answer::Charged => return,
         };
-        Some(self.turn_in(line, lags).await)
+        self.turn_in(line, context, lags).await;
     }
 
     /// The answer is there and has yet to be encoded: one that had to wait for other members waits for its
     /// turn only now.
-    pub(crate) async fn turn_when_there(
-        &self,
-        turn: Option<Permit>,
-        api: ApiKey,
-        lags: bool,
-    ) -> Option<Permit> {
-        match Api::of(api).answer {
-            Answer::FromMembers => Some(self.turn_in(&self.from_image, lags).await),
-            _ => turn,
+    pub(crate) async fn turn_when_there(&self, context: &RequestContext, lags: bool) {
+        if matches!(Api::of(context.header.api).answer, Answer::FromMembers) {
+            self.turn_in(&self.from_image, context, lags).await;
         }
     }
 
-    async fn turn_in(&self, line: &Line, lags: bool) -> Permit {
+    async fn turn_in(&self, line: &Line, context: &RequestContext, lags: bool) {
         let line = if lags { &line.lagging } else { &line.prompt };
-        if let Some(turn) = line.try_acquire(1) {
-            return turn;
-        }
         let _queued = self.memory.queue(self.bytes_last.get(), lags);
-        line.acquire(1).await
+        let turn = line.acquire(1).await;
+        context.admission.borrow_mut().take_turn(turn);
     }
 
     /// What an answer may weigh while it is made: as much as one may hold when it is sent.

@@ -39,11 +39,13 @@ mod identity;
 mod large_replies;
 mod latency_target;
 mod limits;
+mod memory;
 mod pressure;
 mod program;
 mod registry;
 mod request_memory;
 mod router;
+mod seats;
 mod security;
 mod server;
 mod shard;
@@ -58,6 +60,7 @@ pub use config::{
     ShardDirect,
 };
 pub use error::{ServeError, StartError};
+pub use memory::MemoryPlan;
 pub use program::Program;
 pub use security::{FirstUser, Mechanism, OAuth, Protocol, Sasl};
 pub use server::{ListenerInfo, RunningServer, Server, ShardInfo, Shutdown, StartInfo};

@@ -75,26 +75,6 @@ pub(crate) const SEND_STEP_BYTES: usize = 1024 * 1024;
 /// what waits to be sent to it holds the memory of others.
 pub(crate) const SEND_STEP_MAX: Duration = Duration::from_secs(30);
 
-/// The share of a shard's memory, as a divisor, that request frames may take.
-pub(crate) const REQUEST_MEMORY_DIVISOR: u64 = 4;
-
-/// Request memory of a shard at least, so that one ordinary request always fits.
-pub(crate) const REQUEST_MEMORY_BYTES_MIN: u64 = 4 * 1024 * 1024;
-
-/// The share of a shard's memory, as a divisor, that fetched records and other large replies may
-/// hold until they have left, half of it for readers that lag. At the bound a fetch waits before it reads.
-pub(crate) const REPLY_MEMORY_DIVISOR: u64 = 4;
-
-/// The share of a shard's memory, as a divisor, that a shadow asks its source for at a time.
-pub(crate) const SHADOW_MEMORY_DIVISOR: u64 = 16;
-
-/// The share of a shard's memory, as a divisor, that groups and their offsets may hold, lent by the
-/// tail cache as they grow. At the bound new groups, members and offsets are refused.
-pub(crate) const GROUP_MEMORY_DIVISOR: u64 = 8;
-
-/// Memory for a shard's groups at least.
-pub(crate) const GROUP_MEMORY_BYTES_MIN: u64 = 1024 * 1024;
-
 /// Bytes that a reply which is no fetch may have without a charge. A larger one is charged to the
 /// shard's reply memory until it has left; until then it waits in a line in which one reply is made
 /// at a time.

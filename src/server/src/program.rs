@@ -18,7 +18,6 @@ use tailwater_security::Buckets;
 use tailwater_shadow::Shadow;
 use tailwater_shards::{Accepted, Listener, Mesh, MeshEnds, ShardId, Shutdown, spawn, timeout};
 
-use crate::admission::{Admission, Place, Turned};
 use crate::boot::{self, Booted, Seed};
 use crate::census::Censuses;
 use crate::config::{ConnectionLimits, ServerConfig};
@@ -28,9 +27,9 @@ use crate::gate::Gate;
 use crate::hand_out::HandOut;
 use crate::identity::Identity;
 use crate::latency_target;
-use crate::limits::{
-    DRAIN_GATE_MAX, DRAIN_MAX, MESH_CAPACITY, SHADOW_MEMORY_DIVISOR, STORAGE_SHUTDOWN_MAX,
-};
+use crate::limits::{DRAIN_GATE_MAX, DRAIN_MAX, MESH_CAPACITY, STORAGE_SHUTDOWN_MAX};
+use crate::memory::MemoryPlan;
+use crate::seats::{Seat, Seats, Turned};
 use crate::security::{AuditSink, Entrance, upkeep};
 use crate::server::StartInfo;
 use crate::shard::{Door, Shard};
@@ -43,7 +42,7 @@ pub(crate) enum Message {
     /// What to start with; the first message, and the only one of its kind.
     Boot(Box<Seed>),
     /// A connection to serve.
-    Accepted(Accepted, Place, ListenerIndex),
+    Accepted(Accepted, Seat, ListenerIndex),
     /// To listen on the shard's own ports, of each listener; before the boot.
     Listen(Vec<SocketAddr>),
     /// Of shard 0 only: whether a connection from there may come in on the sender's own port.
@@ -58,8 +57,8 @@ pub(crate) enum Answer {
     Taken,
     /// Where the shard listens, or the address that it cannot listen on.
     Listening(Result<Vec<SocketAddr>, (SocketAddr, std::io::Error)>),
-    /// A place, or why there is none.
-    Admitted(Result<Place, Turned>),
+    /// A seat, or why there is none.
+    Admitted(Result<Seat, Turned>),
 }
 
 /// What the shards of one server share from before they run.
@@ -119,7 +118,7 @@ impl Program {
         let entrances = entrances.map_err(StartError::Config)?;
         let (sender, receiver) = sync_channel(1);
         let audit = config.security.audit_log.as_deref().map(AuditSink::parse);
-        let fetched_bytes = config.memory_bytes / u64::from(shards) / SHADOW_MEMORY_DIVISOR;
+        let fetched_bytes = MemoryPlan::of(&config).shadow;
         let program = Self {
             shadow: config
                 .shadow
@@ -157,7 +156,7 @@ impl Program {
         let node = Rc::new(Node {
             program: Arc::clone(&self),
             broker_mesh: ends.attach(),
-            doors: Doors::new(Admission::new(self.shards, &self.config.limits)),
+            doors: Doors::new(Seats::new(self.shards, &self.config.limits)),
             standing: RefCell::new(None),
         });
         mesh.serve({
@@ -224,8 +223,8 @@ impl Node {
                 Answer::Booted(booted.map_err(|error| error.to_string()))
             }
             .boxed_local(),
-            Message::Accepted(accepted, place, listener) => {
-                node.serve(accepted, place, listener);
+            Message::Accepted(accepted, seat, listener) => {
+                node.serve(accepted, seat, listener);
                 std::future::ready(Answer::Taken).boxed_local()
             }
         }
@@ -353,16 +352,16 @@ impl Node {
     }
 
     /// Serves a connection; before the start and after the end there is nobody to.
-    pub(crate) fn serve(&self, accepted: Accepted, place: Place, listener: ListenerIndex) {
+    pub(crate) fn serve(&self, accepted: Accepted, seat: Seat, listener: ListenerIndex) {
         if let Some(servers) = self.servers(listener) {
-            serve(&servers.of_all, accepted, place);
+            serve(&servers.of_all, accepted, seat);
         }
     }
 
     /// Serves a connection that came to the shard's own port.
-    pub(crate) fn serve_direct(&self, accepted: Accepted, place: Place, listener: ListenerIndex) {
+    pub(crate) fn serve_direct(&self, accepted: Accepted, seat: Seat, listener: ListenerIndex) {
         if let Some(servers) = self.servers(listener) {
-            serve(&servers.direct, accepted, place);
+            serve(&servers.direct, accepted, seat);
         }
     }
 
@@ -373,13 +372,11 @@ impl Node {
         let standing = standing.as_mut()?;
         if standing.servers.is_empty() {
             let config = &self.program.config;
-            let memory = config.memory_bytes / u64::from(self.program.shards);
             let broker = standing.booted.broker.clone();
             let limits = ConnectionLimits {
                 request_bytes_max: config.request_bytes_max(),
                 ..config.limits.clone()
             };
-            let request_memory = config.request_memory_bytes();
             let doors: Vec<Door> = identities
                 .iter()
                 .zip(&self.program.entrances)
@@ -390,7 +387,7 @@ impl Node {
                 .collect();
 
             let first = doors.first().expect("there is a listener").clone();
-            let shard = Shard::new(broker, first, &self.program, limits, request_memory, memory);
+            let shard = Shard::new(broker, first, &self.program, limits);
             shard.start_sweeping(self.program.censuses.clone());
             standing.servers = doors
                 .into_iter()
@@ -431,9 +428,9 @@ impl Node {
     }
 }
 
-fn serve(shard: &Rc<Shard>, accepted: Accepted, place: Place) {
+fn serve(shard: &Rc<Shard>, accepted: Accepted, seat: Seat) {
     match accepted.into_stream() {
-        Ok(stream) => shard.serve(stream, place),
+        Ok(stream) => shard.serve(stream, seat),
         Err(error) => tracing::debug!("a connection was gone when it was taken: {error}"),
     }
 }

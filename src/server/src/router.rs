@@ -15,6 +15,7 @@ use tailwater_wire::{
     Encoded, Request, RequestFrame, RequestHeader, Response, WireError, encode_response,
 };
 
+use crate::admission::Admission;
 use crate::apis::{Api, Begins, dispatch};
 use crate::connection::{Begun, Control, Decoded, Ending, Reply, Service, Transport};
 use crate::handlers::produce::Producing;
@@ -106,8 +107,28 @@ pub(crate) struct RequestContext {
     pub(crate) client_id: Option<Arc<str>>,
     pub(crate) session: Rc<Session>,
     pub(crate) frame_bytes: usize,
-    /// What the frame costs, as long as anything of it is kept.
-    pub(crate) charge: Cell<Option<Charge>>,
+    pub(crate) admission: RefCell<Admission>,
+}
+
+impl RequestContext {
+    /// The reply, which takes the admission along. `held` is the answer's memory. Without an answer the
+    /// connection ends.
+    pub(crate) fn reply(
+        &self,
+        answer: Option<Encoded>,
+        held: Option<HeldReply>,
+        stages: Stages,
+    ) -> Reply {
+        let mut admission = self.admission.take();
+        admission.answered(held);
+        Reply {
+            then_close: answer.is_none(),
+            answer,
+            admission,
+            stages,
+            whose: None,
+        }
+    }
 }
 
 /// A decoded request. It stays in one place on its way, and a produce until it is answered.
@@ -155,7 +176,7 @@ impl Service for Router {
             client_id: self.session.client_id(client_id.as_deref()),
             session: Rc::clone(&self.session),
             frame_bytes,
-            charge: Cell::new(Some(charge)),
+            admission: RefCell::new(Admission::new(charge)),
         };
         let begins = Api::of(header.api).begins;
         Ok(Decoded {
@@ -190,7 +211,7 @@ impl Router {
             client_id: None,
             session: Rc::clone(&self.session),
             frame_bytes: message.len(),
-            charge: Cell::new(Some(charge)),
+            admission: RefCell::new(Admission::new(charge)),
         };
         let body = SaslAuthenticateRequest::default().with_auth_bytes(message);
         Decoded {
@@ -219,22 +240,20 @@ impl Router {
             }
             body => {
                 let large = &self.shard.large_replies;
-                let turn = large.turn(&self.shard, &context, &body, lags()).await;
+                large.turn(&self.shard, &context, &body, lags()).await;
                 let mut response = dispatch(&self.shard, &context, body).await;
                 stages.stamp_done();
                 match context.hold_up(&self.shard, None) {
                     0 => {}
                     wait_ms => response.throttle(wait_ms),
                 }
-                let turn = large.turn_when_there(turn, header.api, lags()).await;
+                large.turn_when_there(&context, lags()).await;
                 let encoded = encode(&header, response);
                 let bytes = encoded.as_ref().map_or(0, |encoded| encoded.total_bytes);
-                let held = large.charge(bytes, lags()).await;
-                drop(turn);
-                (encoded, held)
+                (encoded, large.charge(bytes, lags()).await)
             }
         };
-        let mut reply = reply(encoded, held, stages);
+        let mut reply = context.reply(encoded, held, stages);
         if Api::of(header.api).begins != Begins::AloneAndParks {
             reply.whose = Whose::of(&context, &stages, String::new);
         }
@@ -256,15 +275,4 @@ pub(crate) fn encoded(
     answer
         .inspect_err(|error| tracing::error!(?header, "an answer could not be encoded: {error}"))
         .ok()
-}
-
-/// A reply of an answer that must be there: without one the connection ends.
-pub(crate) fn reply(answer: Option<Encoded>, held: Option<HeldReply>, stages: Stages) -> Reply {
-    Reply {
-        then_close: answer.is_none(),
-        answer,
-        held,
-        stages,
-        whose: None,
-    }
 }

@@ -11,6 +11,7 @@ use crate::census::Censuses;
 use crate::config::ServerConfig;
 use crate::error::{ServeError, StartError};
 use crate::identity::{Identity, Node};
+use crate::memory::MemoryPlan;
 use crate::program::Program;
 use crate::security::Protocol;
 use crate::staging;
@@ -158,6 +159,8 @@ pub struct StartInfo {
     pub cluster_id: String,
     /// Where records that wait for no disk are kept, or why nowhere.
     pub staging: String,
+    /// What the memory is for.
+    pub memory: MemoryPlan,
     /// What was recovered, in one or a few lines.
     pub recovery: String,
 }
@@ -199,6 +202,7 @@ impl StartInfo {
             data_dir: config.data_dir.clone(),
             cluster_id: identity.cluster_id.to_string(),
             staging: staging::told(config, staged),
+            memory: MemoryPlan::of(config),
             recovery,
         }
     }

@@ -13,18 +13,19 @@ use tailwater_shadow::Shadow;
 use tailwater_shards::sync::Semaphore;
 use tailwater_shards::{Counter, Instant, Stream, aside, count, now, timeout};
 
-use crate::admission::Place;
 use crate::census::Censuses;
 use crate::config::ConnectionLimits;
 use crate::connection::{self, Ending, FrameError, Resources, Scratch, Transport};
 use crate::identity::Identity;
 use crate::large_replies::LargeReplies;
-use crate::limits::{LOGIN_MAX, LOGINS_MAX, MISTAKES_TOLD_EVERY, REPLY_MEMORY_DIVISOR};
+use crate::limits::{LOGIN_MAX, LOGINS_MAX, MISTAKES_TOLD_EVERY};
+use crate::memory::MemoryPlan;
 use crate::pressure::{self, Pressure};
 use crate::program::Program;
 use crate::registry::Registry;
 use crate::request_memory::RequestMemory;
 use crate::router::{Router, Session};
+use crate::seats::Seat;
 use crate::security::{Access, Act, Audit, Entrance, HandshakeError, Handshakes, Login, Tls};
 
 /// A listener as one shard has it.
@@ -115,17 +116,15 @@ pub(crate) struct Shard {
 }
 
 impl Shard {
-    /// A server on top of `broker` that may use `memory_bytes`, of it `request_memory_bytes` for
-    /// requests.
+    /// A server on top of `broker`.
     pub(crate) fn new(
         broker: Broker,
         door: Door,
         program: &Program,
         limits: ConnectionLimits,
-        request_memory_bytes: u64,
-        memory_bytes: u64,
     ) -> Rc<Self> {
-        let replies = broker.bound_replies(memory_bytes / REPLY_MEMORY_DIVISOR);
+        let memory = MemoryPlan::of(&program.config);
+        let replies = broker.bound_replies(memory.replies);
         Rc::new(Self {
             broker,
             identity: door.identity,
@@ -135,7 +134,7 @@ impl Shard {
             registry: Rc::new(Registry::default()),
             large_replies: Rc::new(LargeReplies::new(replies.clone())),
             replies,
-            request_memory: RequestMemory::new(request_memory_bytes),
+            request_memory: RequestMemory::new(memory.requests),
             scratch: connection::scratch(),
             limits,
         })
@@ -195,13 +194,13 @@ impl Shard {
     }
 
     /// Serves a connection, in a task of its own, until it ends.
-    pub(crate) fn serve(self: &Rc<Self>, stream: Stream, place: Place) {
+    pub(crate) fn serve(self: &Rc<Self>, stream: Stream, seat: Seat) {
         let shard = Rc::clone(self);
         // One whose address cannot be told is gone already.
         let peer = stream.peer_addr().ok();
         let address = peer.map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |peer| peer.ip());
         let connection = async move {
-            let _place = place;
+            let _seat = seat;
             let registered = shard.registry.register(peer);
             let control = registered.control();
             let resources = Resources {

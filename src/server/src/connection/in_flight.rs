@@ -14,9 +14,9 @@ use std::collections::VecDeque;
 use std::task::{Context, Poll};
 
 use futures_util::future::LocalBoxFuture;
-use tailwater_broker::fetch::HeldReply;
 use tailwater_wire::Encoded;
 
+use crate::admission::Admission;
 use crate::limits::{IN_FLIGHT_BYTES_MAX, IN_FLIGHT_COUNT_MAX, REPLIES_PER_WRITE_MAX};
 use crate::stages::Stages;
 use crate::whose::Whose;
@@ -26,8 +26,8 @@ use crate::whose::Whose;
 pub(crate) struct Reply {
     /// The answer as it goes to the socket; `None` for a request that has none.
     pub(crate) answer: Option<Encoded>,
-    /// The memory that the answer holds until it has left.
-    pub(crate) held: Option<HeldReply>,
+    /// Held until the answer has left.
+    pub(crate) admission: Admission,
     /// Whether the connection ends once this has left: the only way to tell an `acks=0`
     /// producer of an error.
     pub(crate) then_close: bool,

@@ -14,7 +14,7 @@ fn reply(number: u64) -> Reply {
     };
     Reply {
         answer: None,
-        held: None,
+        admission: Default::default(),
         then_close: false,
         stages,
         whose: None,

@@ -180,7 +180,10 @@ impl Unsent {
             bytes += piece.len() as u64;
         }
         // A fetch is never in flight with others: one reply at most holds anything.
-        for held in replies.iter_mut().filter_map(|reply| reply.held.as_mut()) {
+        for held in replies
+            .iter_mut()
+            .filter_map(|reply| reply.admission.answer())
+        {
             held.shrink_to(bytes);
         }
         holding.replies.set(held(replies));
@@ -188,9 +191,12 @@ impl Unsent {
 }
 
 /// Reply memory that these hold, of each half.
-fn held(replies: &[Reply]) -> [u64; 2] {
+fn held(replies: &mut [Reply]) -> [u64; 2] {
     let mut bytes = [0; 2];
-    for held in replies.iter().filter_map(|reply| reply.held.as_ref()) {
+    for held in replies
+        .iter_mut()
+        .filter_map(|reply| reply.admission.answer())
+    {
         bytes[usize::from(held.lags())] += held.bytes();
     }
     bytes

@@ -87,7 +87,7 @@ impl Service for Scripted {
         };
         let reply = Reply {
             answer: (!matches!(kind, b'A' | b'E')).then_some(encoded),
-            held: None,
+            admission: Default::default(),
             then_close: kind == b'E',
             stages,
             whose: None,

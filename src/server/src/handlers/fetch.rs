@@ -14,7 +14,6 @@ use tailwater_broker::fetch::{
 use tailwater_broker::metadata::TopicKey;
 use tailwater_broker::offsets::Isolation;
 use tailwater_security::{Operation, QuotaKey};
-use tailwater_shards::{Counter, count};
 use tailwater_storage::AbortedTransaction as Aborted;
 use tailwater_wire::fetch::{
     AbortedTransaction, DivergingEpoch, FetchAnswer, FetchPartitionResponse,
@@ -52,17 +51,11 @@ pub(crate) async fn handle(
         Ok(denied) => denied,
         Err(error) => {
             stages.stamp_done();
-            let outcome = FetchOutcome {
-                error: Some(error),
-                ..FetchOutcome::default()
-            };
-            return (
-                encoded(header, answer(shard, header, request.isolation, outcome, 0)),
-                None,
-            );
+            let answer = answer(shard, header, request.isolation, error.into(), 0);
+            return (encoded(header, answer), None);
         }
     };
-    if !may_wait(shard, context) {
+    if !context.admission.borrow_mut().park(&shard.request_memory) {
         request.max_wait = Duration::ZERO;
     }
     let isolation = request.isolation;
@@ -130,19 +123,6 @@ fn admit(
         FetchedPartition::refused(wanted.topic, wanted.partition, BrokerError::TopicDenied)
     };
     Ok(denied.map(refused).collect())
-}
-
-/// Whether there is memory for what a fetch holds while it waits, which it has then.
-fn may_wait(shard: &Shard, context: &RequestContext) -> bool {
-    let mut charge = context.charge.take();
-    let parked = charge
-        .as_mut()
-        .is_none_or(|charge| shard.request_memory.park(charge));
-    context.charge.set(charge);
-    if !parked {
-        count(Counter::FetchesNotParked);
-    }
-    parked
 }
 
 /// Why nothing of a request can be looked at: an isolation level that does not exist, or a

@@ -32,7 +32,9 @@ pub(crate) async fn handle(
     let join = translate(context, request, group.clone());
     let answer = shard
         .broker
-        .ask_group_and_wait(&group, Request::Join(join), || drop(context.charge.take()))
+        .ask_group_and_wait(&group, Request::Join(join), || {
+            context.admission.borrow_mut().release_frame()
+        })
         .await;
     Response::JoinGroup(match answer {
         Ok(Reply::Joined(Ok(joined))) => success(joined),

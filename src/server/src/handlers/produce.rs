@@ -26,7 +26,7 @@ use tailwater_wire::{Encoded, Request, RequestHeader, TopicRef};
 
 use super::common::{current_leader, endpoints, milliseconds, text};
 use crate::connection::{Begun, Reply};
-use crate::router::{Incoming, reply};
+use crate::router::Incoming;
 use crate::shard::Shard;
 use crate::stages::Stages;
 use crate::whose::Whose;
@@ -129,14 +129,15 @@ impl Future for Incoming {
         let whose = Whose::of(&this.context, &stages, || about(shard, request));
         let written = (QuotaKey::Produce, this.context.frame_bytes);
         let wait_ms = this.context.hold_up(shard, Some(written));
-        let reply = match request.acks {
-            0 => unanswered(&outcome, stages),
-            _ => {
-                let answer = answer(shard, &this.context.header, request, outcome, wait_ms);
-                reply(Some(answer), None, stages)
-            }
-        };
-        Poll::Ready(Reply { whose, ..reply })
+        // A producer with `acks=0` reads no answer: it learns of an error by losing its connection.
+        let then_close = request.acks == 0 && outcome.parts.iter().any(Result::is_err);
+        let header = &this.context.header;
+        let answer = (request.acks != 0).then(|| answer(shard, header, request, outcome, wait_ms));
+        Poll::Ready(Reply {
+            whose,
+            then_close,
+            ..this.context.reply(answer, None, stages)
+        })
     }
 }
 
@@ -165,18 +166,6 @@ fn about(shard: &Shard, request: &WireRequest) -> String {
     match count {
         0 | 1 => format!("{name}-{index}"),
         more => format!("{name}-{index} and {} more", more - 1),
-    }
-}
-
-/// A producer with `acks=0` reads no answer: it learns of an error by losing its connection.
-fn unanswered(outcome: &ProduceOutcome, stages: Stages) -> Reply {
-    let then_close = outcome.parts.iter().any(Result::is_err);
-    Reply {
-        answer: None,
-        held: None,
-        then_close,
-        stages,
-        whose: None,
     }
 }
 

@@ -13,7 +13,7 @@ use tailwater_wire::{ApiKey, Encoded, Request, RequestHeader, Response};
 
 use super::common::text;
 use crate::connection::Reply;
-use crate::router::{RequestContext, encode, reply};
+use crate::router::{RequestContext, encode};
 use crate::security::{Act, LoginError, Step};
 use crate::shard::Shard;
 use crate::stages::Stages;
@@ -42,14 +42,14 @@ pub(crate) async fn login(
             let (answer, fails) = authenticate(shard, context, &request).await;
             if header.version == BARE.version {
                 stages.stamp_done();
-                return bare(&answer, fails, stages);
+                return bare(context, &answer, fails, stages);
             }
             (Response::SaslAuthenticate(answer), fails)
         }
         _ => unreachable!("the router gives nothing else"),
     };
     stages.stamp_done();
-    let mut reply = reply(encode(header, response), None, stages);
+    let mut reply = context.reply(encode(header, response), None, stages);
     reply.then_close |= fails;
     reply
 }
@@ -132,7 +132,12 @@ fn note(shard: &Shard, context: &RequestContext, has_entered: bool) {
 }
 
 /// An answer without a response around it: a length and the message. A login that has failed has none.
-fn bare(answer: &SaslAuthenticateResponse, fails: bool, stages: Stages) -> Reply {
+fn bare(
+    context: &RequestContext,
+    answer: &SaslAuthenticateResponse,
+    fails: bool,
+    stages: Stages,
+) -> Reply {
     let message = &answer.auth_bytes;
     let mut bytes = BytesMut::with_capacity(4 + message.len());
     bytes.put_i32(i32::try_from(message.len()).expect("a login's messages are short"));
@@ -141,7 +146,7 @@ fn bare(answer: &SaslAuthenticateResponse, fails: bool, stages: Stages) -> Reply
         total_bytes: bytes.len(),
         pieces: smallvec![bytes.freeze()],
     };
-    let mut reply = reply(Some(encoded).filter(|_| !fails), None, stages);
+    let mut reply = context.reply(Some(encoded).filter(|_| !fails), None, stages);
     reply.then_close |= fails;
     reply
 }

@@ -43,7 +43,9 @@ pub(crate) async fn handle(
     drop(request);
     let answer = shard
         .broker
-        .ask_group_and_wait(&group, Request::Sync(sync), || drop(context.charge.take()))
+        .ask_group_and_wait(&group, Request::Sync(sync), || {
+            context.admission.borrow_mut().release_frame()
+        })
         .await;
     match answer {
         Ok(Reply::Synced(Ok(synced))) => Response::SyncGroup(

@@ -1,0 +1,73 @@
+//! How `--memory` is divided: the one place that says so. What it does not count, and what happens at each
+//! bound, is in docs/decisions/flags.md.
+
+use std::fmt;
+
+use crate::config::ServerConfig;
+
+const MIB: u64 = 1 << 20;
+
+/// What each shard may take, in bytes. Displayed, it is the sum of all shards.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MemoryPlan {
+    shards: u64,
+    /// Tail cache, read cache and staging ring.
+    pub(crate) caches: u64,
+    /// The part of `caches` that groups and transactions may borrow.
+    pub(crate) coordinators: u64,
+    /// Frames, until they are answered. One ordinary request always fits.
+    pub(crate) requests: u64,
+    /// Fetch sessions, and large replies until they have left. Two ordinary fetches always fit.
+    pub(crate) replies: u64,
+    /// What a shadow asks its source for at a time.
+    pub(crate) shadow: u64,
+}
+
+impl MemoryPlan {
+    pub(crate) fn of(config: &ServerConfig) -> Self {
+        let shards = config.cpus.len().max(1) as u64;
+        let each = config.memory_bytes / shards;
+        let shadow = config.shadow.as_ref().map_or(0, |_| each / 16);
+        Self {
+            shards,
+            caches: each / 2 - shadow,
+            coordinators: (each / 8).max(MIB),
+            requests: (each / 4).max(4 * MIB),
+            replies: (each / 4).max(4 * MIB),
+            shadow,
+        }
+    }
+}
+
+impl fmt::Display for MemoryPlan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let parts = [self.caches, self.requests, self.replies, self.shadow];
+        let [caches, requests, replies, shadow] =
+            parts.map(|each| (each * self.shards + MIB / 2) / MIB);
+        let sum = caches + requests + replies + shadow;
+        write!(
+            f,
+            "{sum} MiB = {caches} caches and groups + {requests} requests + {replies} replies"
+        )?;
+        match shadow {
+            0 => Ok(()),
+            _ => write!(f, " + {shadow} shadow"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::tests::config;
+
+    #[test]
+    fn the_sum_is_what_was_given_or_says_that_the_shards_need_more() {
+        let mut config = config(64 * MIB, None);
+        let told = "64 MiB = 32 caches and groups + 16 requests + 16 replies";
+        assert_eq!(MemoryPlan::of(&config).to_string(), told);
+        config.cpus = (0..8).collect();
+        let told = "96 MiB = 32 caches and groups + 32 requests + 32 replies";
+        assert_eq!(MemoryPlan::of(&config).to_string(), told);
+    }
+}
