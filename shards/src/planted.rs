@@ -5,6 +5,9 @@
 //! is compiled. With it a switch belongs to the thread, so that a simulation has its bug and the
 //! one beside it has none. No flag, no environment variable and no file reaches a switch: a test
 //! calls [`set`].
+//!
+//! A bug stands at an edge: it leaves an effect out, or it [`twist`]s what goes into a rule or comes out of it.
+//! The rule itself reads as if there were no bugs.
 
 /// A mistake that somebody might make, by the place where it would sit.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -308,6 +311,12 @@ mod switch {
 }
 
 pub use switch::{is, set};
+
+/// The value as it is, unless that bug is planted.
+#[inline]
+pub fn twist<T>(planted: Planted, value: T, wrong: impl FnOnce(T) -> T) -> T {
+    if is(planted) { wrong(value) } else { value }
+}
 
 #[cfg(test)]
 mod tests {

@@ -81,7 +81,6 @@ pub(crate) struct Ends {
 pub(crate) fn acknowledged(acks: Acks, write_caching: bool) -> Option<End> {
     match (acks, write_caching) {
         (Acks::None, _) => None,
-        (Acks::Leader, _) if planted::is(Planted::AckOneBeforeWrite) => None,
         (Acks::Leader, _) | (Acks::All, true) => Some(End::Written),
         (Acks::All, false) | (Acks::Durable, _) => Some(End::Durable),
     }
@@ -91,14 +90,22 @@ pub(crate) fn acknowledged(acks: Acks, write_caching: bool) -> Option<End> {
 pub(crate) fn visible(ends: Ends, write_caching: bool) -> HighWatermark {
     match acknowledged(Acks::All, write_caching) {
         Some(End::Written) => HighWatermark(ends.written.0),
-        Some(End::Durable) if planted::is(Planted::HighWatermarkFollowsWritten) => {
-            HighWatermark(ends.written.0)
-        }
-        Some(End::Durable) if planted::is(Planted::HighWatermarkTooFar) => {
-            HighWatermark(ends.appended.0.min(ends.durable.0 + 1))
-        }
         Some(End::Durable) => HighWatermark(ends.durable.0),
         None => unreachable!("acks=all awaits an end"),
+    }
+}
+
+/// The ends as they are, unless a bug is planted.
+fn twisted(ends: Ends) -> Ends {
+    let end = planted::twist(Planted::HighWatermarkFollowsWritten, ends.durable.0, |_| {
+        ends.written.0
+    });
+    let end = planted::twist(Planted::HighWatermarkTooFar, end, |end| {
+        ends.appended.0.min(end + 1)
+    });
+    Ends {
+        durable: DurableEnd(end),
+        ..ends
     }
 }
 
@@ -299,6 +306,9 @@ impl Partition {
     /// What has yet to happen before everything below `offset` may be acknowledged: a commit, and how far
     /// it has to come.
     pub(crate) fn owes(&self, acks: Acks, offset: i64) -> Option<(Ticket, End)> {
+        if planted::is(Planted::AckOneBeforeWrite) && acks == Acks::Leader {
+            return None;
+        }
         let end = acknowledged(acks, self.write_caching())?;
         let passed = match end {
             End::Written => self.log.written_end().0,
@@ -417,7 +427,9 @@ impl Partition {
             return;
         }
         let log_start = self.log.log_start();
-        let seen = visible(self.ends(), self.write_caching()).0.max(log_start);
+        let seen = visible(twisted(self.ends()), self.write_caching())
+            .0
+            .max(log_start);
         let moved = seen > self.high_watermark.get().0;
         let trimmed = log_start != self.log_start_seen.replace(log_start);
         if moved {
@@ -428,8 +440,8 @@ impl Partition {
         self.last_stable_offset
             .set(LastStableOffset(stable.max(log_start)));
         let bytes = self.take_visible(self.high_watermark.get());
-        let tells = moved && !planted::is(Planted::FetchNotWoken);
-        if tells || trimmed {
+        let moved = planted::twist(Planted::FetchNotWoken, moved, |_| false);
+        if moved || trimmed {
             self.mark_all(|marker| marker.mark(bytes));
         }
     }

@@ -155,8 +155,10 @@ impl ProducerStates {
         } else {
             -1
         };
-        let accepts_gap = planted::is(Planted::SequenceGapAccepted) && first > last_sequence;
-        if follows(last_sequence, first) || accepts_gap {
+        let last_sequence = planted::twist(Planted::SequenceGapAccepted, last_sequence, |last| {
+            last.max(first - 1)
+        });
+        if follows(last_sequence, first) {
             return Ok(Verdict::New);
         }
         let partition = partition();
@@ -260,7 +262,7 @@ impl ProducerStates {
             producer.epoch = epoch;
             producer.batches.clear();
         }
-        let batches_max = BATCHES_MAX - usize::from(planted::is(Planted::DedupWindowOffByOne));
+        let batches_max = planted::twist(Planted::DedupWindowOffByOne, BATCHES_MAX, |max| max - 1);
         if producer.batches.len() == batches_max {
             producer.batches.remove(0);
         }

@@ -73,7 +73,10 @@ pub(crate) fn are_cleaned(batches: &[BatchRange], from: i64) -> bool {
 
 /// Refuses a batch whose checksum is wrong.
 pub(crate) fn check_sum(header: &BatchHeader, batch: &[u8]) -> Result<(), Problem> {
-    match crc_is_valid(batch) || planted::is(Planted::DamagedBatchCopied) {
+    if planted::is(Planted::DamagedBatchCopied) {
+        return Ok(());
+    }
+    match crc_is_valid(batch) {
         true => Ok(()),
         false => Err(Problem::Damaged {
             offset: header.base_offset,

@@ -233,7 +233,7 @@ impl<M: Hosted> Runtime<M> {
     /// A transaction that its log has records of has ended there.
     pub(crate) fn transaction_ended(&self, producer_id: i64, commits: bool) {
         if let State::Serving(machine) = &mut *self.state.borrow_mut() {
-            let counts = commits || planted::is(Planted::AbortedOffsetsCount);
+            let counts = planted::twist(Planted::AbortedOffsetsCount, commits, |_| true);
             machine.replay_end(producer_id, counts);
             self.share.set(machine.bytes());
         }

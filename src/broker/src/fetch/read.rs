@@ -326,10 +326,10 @@ fn check(
 
 /// The end of what that reader may see.
 pub(crate) fn visible_end(partition: &Partition, isolation: Isolation) -> i64 {
+    if planted::is(Planted::FetchPassesHighWatermark) && isolation == Isolation::ReadUncommitted {
+        return partition.ends().appended.0;
+    }
     match isolation {
-        Isolation::ReadUncommitted if planted::is(Planted::FetchPassesHighWatermark) => {
-            partition.ends().appended.0
-        }
         Isolation::ReadUncommitted => partition.high_watermark().0,
         Isolation::ReadCommitted => partition.last_stable_offset().0,
     }

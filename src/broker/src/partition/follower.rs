@@ -112,8 +112,11 @@ impl Partition {
     /// The producers of the last batches below an offset, with every transaction that is open there.
     async fn producers_below(&self, offset: i64) -> Result<ProducerStates, BrokerError> {
         let mut producers = ProducerStates::default();
+        if planted::is(Planted::ProducersNotCutBack) {
+            return Ok(producers);
+        }
         let mut at = self.log.replay_from(offset);
-        while at < offset && !planted::is(Planted::ProducersNotCutBack) {
+        while at < offset {
             let read = self.log.read(at, offset, REPLAY_STEP_BYTES, true).await?;
             if read.next == at {
                 break;

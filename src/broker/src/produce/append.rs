@@ -163,8 +163,8 @@ fn append_now(broker: &Rc<Inner>, request: AppendRequest, taken_ns: u64) -> Appe
         parts,
     } = request;
     // A commit promises stable storage for all that was acknowledged in it, whatever its topics promise.
-    let is_transactional =
-        parts.iter().any(|part| part.place.is_some()) && !planted::is(Planted::CachedNotSettled);
+    let is_transactional = parts.iter().any(|part| part.place.is_some());
+    let is_transactional = planted::twist(Planted::CachedNotSettled, is_transactional, |_| false);
     let acks = if is_transactional && acks != Acks::None {
         Acks::Durable
     } else {

@@ -131,8 +131,10 @@ impl ProducerStates {
                 false => Ok(()),
             };
         };
-        let takes_late = planted::is(Planted::LateRecordTaken);
-        if producer.last_end.token >= place.token && !takes_late {
+        if planted::is(Planted::LateRecordTaken) {
+            return Ok(());
+        }
+        if producer.last_end.token >= place.token {
             let sentence = "Record was not part of an ongoing transaction".to_owned();
             return Err(BrokerError::InvalidTxnState(sentence));
         }

@@ -91,10 +91,10 @@ async fn ask(
     let Reply::Added(added) = reply else {
         foreign(&reply)
     };
+    let durable = planted::twist(Planted::AppendedBeforeJoined, durable, |_| None);
     // On the coordinator's own shard the batches lie behind its record in the same write-ahead log.
     if let Some(durable) = durable
         && owners.iter().any(|other| *other != owner)
-        && !planted::is(Planted::AppendedBeforeJoined)
     {
         let runtime = broker.transactions.find(partition);
         let runtime = runtime.ok_or(Trouble::NotCoordinator)?;

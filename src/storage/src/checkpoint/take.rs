@@ -172,7 +172,8 @@ fn take_metadata(shared: &Shared, group: &mut Group, full: bool) -> Option<u64> 
         let metadata = shared.checkpoints.metadata.borrow();
         (metadata.snapshot.clone()?, metadata.covered)
     };
-    let upto = shared.wal.metadata_next() + u64::from(planted::is(Planted::SnapshotSkipsMetadata));
+    let upto = shared.wal.metadata_next();
+    let upto = planted::twist(Planted::SnapshotSkipsMetadata, upto, |upto| upto + 1);
     if !full && covered == Some(upto) {
         return None;
     }

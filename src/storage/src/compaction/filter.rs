@@ -294,12 +294,12 @@ impl Filter {
             let is_tombstone = record.value.is_none();
             let stays = match record.key {
                 Some(key) if covered => {
-                    let newest = self.map.newest(key).map(|newest| {
-                        newest + i64::from(planted::is(Planted::NewestRecordDropped))
-                    });
-                    let too_early = planted::is(Planted::TombstoneRemovedTooEarly);
-                    newest.is_none_or(|newest| offset >= newest)
-                        && !(is_tombstone && (expired || too_early))
+                    let newest = self.map.newest(key);
+                    let offset =
+                        planted::twist(Planted::NewestRecordDropped, offset, |own| own - 1);
+                    let expired =
+                        planted::twist(Planted::TombstoneRemovedTooEarly, expired, |_| true);
+                    newest.is_none_or(|newest| offset >= newest) && !(is_tombstone && expired)
                 }
                 _ => true,
             };

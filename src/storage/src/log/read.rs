@@ -189,7 +189,7 @@ impl Log {
                 None => Source::Wal(run.clone()),
             };
         }
-        let at = at - i64::from(planted::is(Planted::ReadStuckAtRoll));
+        let at = planted::twist(Planted::ReadStuckAtRoll, at, |at| at - 1);
         let after = state.segments.partition_point(|segment| segment.base <= at);
         // Only then may a read go on where nothing is found: else it is missing.
         let next = state

@@ -453,13 +453,15 @@ impl Log {
             },
             None => recovered,
         };
+        let log_start = planted::twist(
+            Planted::LogStartLostAtCheckpoint,
+            inner.log_start.get(),
+            |_| state.segments.front().map_or(0, |first| first.base),
+        );
         let record = PartitionRecord {
             tp: inner.tp,
             dropped: inner.dropped.get(),
-            log_start: match planted::is(Planted::LogStartLostAtCheckpoint) {
-                true => state.segments.front().map_or(0, |first| first.base),
-                false => inner.log_start.get(),
-            },
+            log_start,
             tail_offset,
             end: appended,
             segments: segments.collect(),

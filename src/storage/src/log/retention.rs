@@ -67,17 +67,17 @@ impl Log {
     /// Takes the segments that lie wholly below the log start off the list, once nothing of them
     /// is on its way to the disk. Returns their names: their files may go.
     pub(crate) fn trim(&self) -> Vec<SegmentName> {
-        let log_start = match planted::is(Planted::TrimmedBeforeLogStartDurable) {
-            true => self.inner.log_start.get(),
-            false => self.inner.durable_log_start.get(),
-        };
+        let log_start = self.inner.durable_log_start.get();
+        let log_start = planted::twist(Planted::TrimmedBeforeLogStartDurable, log_start, |_| {
+            self.log_start()
+        });
         let appended = self.inner.appended.get();
         let durable = self.inner.durable.get();
         let mut state = self.inner.state.borrow_mut();
+        let kept_from = planted::twist(Planted::TrimmedOneTooFar, log_start, |start| start + 1);
         let mut removed = Vec::new();
         while let Some(first) = state.segments.front() {
             let end = state.segments.get(1).map_or(appended, |next| next.base);
-            let kept_from = log_start + i64::from(planted::is(Planted::TrimmedOneTooFar));
             if end > kept_from || end > durable {
                 break;
             }

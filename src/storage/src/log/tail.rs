@@ -76,10 +76,9 @@ impl Tail {
         let mut bytes = 0;
         let begin = self.runs.partition_point(|run| run.in_segment);
         for run in self.runs.range_mut(begin..) {
-            let reaches = match planted::is(Planted::HalfRunInSegment) {
-                true => run.span.position,
-                false => run.end_position(),
-            };
+            let reaches = planted::twist(Planted::HalfRunInSegment, run.end_position(), |_| {
+                run.span.position
+            });
             if run.span.segment != segment || reaches > upto {
                 break;
             }

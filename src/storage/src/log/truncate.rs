@@ -130,7 +130,10 @@ impl Log {
     /// # Errors
     /// [`ReadError::Truncated`].
     pub fn check_timeline(&self, timeline: Timeline) -> Result<(), ReadError> {
-        match self.timeline() == timeline || planted::is(Planted::ReadCrossesTruncation) {
+        if planted::is(Planted::ReadCrossesTruncation) {
+            return Ok(());
+        }
+        match self.timeline() == timeline {
             true => Ok(()),
             false => Err(ReadError::Truncated),
         }

@@ -338,7 +338,8 @@ impl OldWal {
         walk.proven_lsn = walk.proven_lsn.max(evidence.durable_lsn);
         let durable = evidence.durable_lsn.max(known.durable_lsn);
         let durable = durable.max(known.seal.unwrap_or(0));
-        if durable <= lsn || planted::is(Planted::RotTakenForTornTail) {
+        let durable = planted::twist(Planted::RotTakenForTornTail, durable, |_| 0);
+        if durable <= lsn {
             walk.scanned.torn = evidence.next.is_some() || matches!(found, Found::Broken(..));
             return false;
         }

@@ -116,12 +116,12 @@ impl MemIndex {
 
     /// The last entry before which every batch is older than the timestamp.
     pub(crate) fn before_timestamp(&self, timestamp: i64) -> Option<IndexEntry> {
-        let after =
-            self.entries
-                .partition_point(|entry| match planted::is(Planted::TimeIndexOffByOne) {
-                    true => entry.max_before <= timestamp,
-                    false => entry.max_before < timestamp,
-                });
+        let timestamp = planted::twist(Planted::TimeIndexOffByOne, timestamp, |at| {
+            at.saturating_add(1)
+        });
+        let after = self
+            .entries
+            .partition_point(|entry| entry.max_before < timestamp);
         after
             .checked_sub(1)
             .and_then(|index| self.entries.get(index))

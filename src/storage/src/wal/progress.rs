@@ -325,13 +325,14 @@ impl Progress {
 
     /// That sync has ended.
     pub(crate) fn end_sync(&mut self, ids: &[u64]) -> Advance {
-        let later = planted::is(Planted::SyncCoversLaterWrites);
-        for flight in self
-            .flights
-            .iter_mut()
-            .filter(|flight| ids.binary_search(&flight.id).is_ok() || (later && flight.written))
-        {
-            assert!(flight.written && (flight.covered || later));
+        if planted::is(Planted::SyncCoversLaterWrites) {
+            self.flights
+                .iter_mut()
+                .for_each(|flight| flight.durable |= flight.written);
+        }
+        let flights = self.flights.iter_mut();
+        for flight in flights.filter(|flight| ids.binary_search(&flight.id).is_ok()) {
+            assert!(flight.written && flight.covered);
             flight.durable = true;
         }
         self.advance()

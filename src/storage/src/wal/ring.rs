@@ -261,7 +261,7 @@ impl Ring {
 
     /// Where replay begins once the oldest file is free.
     pub(crate) fn replay_lsn_without_oldest(&self) -> u64 {
-        let next = 1 + usize::from(planted::is(Planted::WalFreedTooEarly));
+        let next = planted::twist(Planted::WalFreedTooEarly, 1, |next| next + 1);
         self.in_use
             .get(next)
             .map_or_else(|| self.replay_lsn(), |file| file.start_lsn.get())
