@@ -49,7 +49,7 @@ impl Shutdown {
 
     /// Returns when it is triggered, at once if it has been.
     pub async fn triggered(&self) {
-        let mut place = Place {
+        let mut place = Registration {
             inner: &self.inner,
             id: None,
         };
@@ -76,12 +76,12 @@ impl Inner {
 }
 
 /// A waiter's place in the list, given up when it stops waiting.
-struct Place<'a> {
+struct Registration<'a> {
     inner: &'a Inner,
     id: Option<u64>,
 }
 
-impl Place<'_> {
+impl Registration<'_> {
     fn register(&mut self, waker: &Waker) {
         let mut waiters = self.inner.lock();
         if let Some(id) = self.id
@@ -97,7 +97,7 @@ impl Place<'_> {
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for Registration<'_> {
     fn drop(&mut self) {
         if let Some(id) = self.id {
             self.inner.lock().wakers.retain(|(held, _)| *held != id);

@@ -18,11 +18,11 @@ use slab::Slab;
 /// further ones coalesce with it. `notify_all` wakes those who wait now and leaves nothing.
 #[derive(Default)]
 pub struct Notify {
-    state: RefCell<State>,
+    state: RefCell<WaitList>,
 }
 
 #[derive(Default)]
-struct State {
+struct WaitList {
     permit: bool,
     /// Kept for its memory when nobody waits.
     waiters: Slab<Waiter>,
@@ -107,7 +107,7 @@ impl Notify {
     }
 }
 
-impl State {
+impl WaitList {
     fn wake(&mut self, id: usize, how: Woken) -> Option<Waker> {
         let waiter = &mut self.waiters[id];
         waiter.woken = how;

@@ -73,7 +73,7 @@ pub struct Delivered {
     pub records: u32,
 }
 
-type Place = (Arc<str>, i32);
+type TopicPartition = (Arc<str>, i32);
 
 /// A producer, with a client of its own.
 pub struct Producer<R: Runtime> {
@@ -82,8 +82,8 @@ pub struct Producer<R: Runtime> {
     /// Id and epoch, once it has one.
     identity: Option<(i64, i16)>,
     /// Of each partition's next batch.
-    sequences: BTreeMap<Place, i32>,
-    gathered: BTreeMap<Place, BatchBuilder>,
+    sequences: BTreeMap<TopicPartition, i32>,
+    gathered: BTreeMap<TopicPartition, BatchBuilder>,
     gathered_bytes: usize,
     /// Where a topic's records without a key go, until their batch leaves.
     keyless: BTreeMap<Arc<str>, i32>,
@@ -92,7 +92,7 @@ pub struct Producer<R: Runtime> {
 
 /// A batch on its way.
 struct Batch {
-    place: Place,
+    place: TopicPartition,
     bytes: Bytes,
     records: u32,
 }
@@ -213,7 +213,7 @@ impl<R: Runtime> Producer<R> {
         Ok(delivered)
     }
 
-    fn packed(&mut self, place: Place, mut batch: BatchBuilder) -> Batch {
+    fn packed(&mut self, place: TopicPartition, mut batch: BatchBuilder) -> Batch {
         let records = batch.record_count();
         batch = batch.compression(self.config.compression);
         if let Some((id, epoch)) = self.identity {

@@ -8,7 +8,7 @@ use uuid::Uuid;
 use crate::classic::ClassicGroup;
 use crate::consumer::ConsumerGroup;
 use crate::error::GroupError;
-use crate::parts::Place;
+use crate::parts::Bookmark;
 use crate::reply::Listed;
 use crate::request::{CommitOffsets, FetchOffsets};
 use crate::step::Step;
@@ -168,7 +168,7 @@ impl Group {
     }
 
     /// Records that rebuild it, behind a place.
-    pub(crate) fn parts(&self, after: &Place) -> impl Iterator<Item = (Place, Record)> {
+    pub(crate) fn parts(&self, after: &Bookmark) -> impl Iterator<Item = (Bookmark, Record)> {
         let (classic, consumer) = match self {
             Group::Classic(group) => (group.part(after), None),
             Group::Consumer(group) => (None, Some(group.parts(after))),

@@ -13,7 +13,7 @@ use crate::error::GroupError;
 use crate::group::Group;
 use crate::memory::group_bytes;
 use crate::offsets::{Offsets, Pending, Spot, not_found, offset_tombstone};
-use crate::parts::{Place, SnapshotCursor};
+use crate::parts::{Bookmark, SnapshotCursor};
 use crate::records::{GroupValue, Key, OffsetValue};
 use crate::reply::{Description, Listed, Reply};
 use crate::request::{JoinGroup, LeaveGroup, ListGroups, Request, SyncGroup};
@@ -456,7 +456,7 @@ impl Groups {
         let (mut records, mut taken) = (Vec::new(), 0);
         for (id, group) in self.by_id.range::<str, _>((from, Bound::Unbounded)) {
             let begun = after.filter(|after| after.group == *id);
-            let place = begun.map_or_else(Place::start, |begun| begun.place.clone());
+            let place = begun.map_or_else(Bookmark::start, |begun| begun.place.clone());
             let parts = group.parts(&place).chain(self.offsets.parts(id, &place));
             for (place, record) in parts {
                 taken += record.bytes();

@@ -30,7 +30,7 @@ pub(crate) enum Section {
 
 /// A place behind one record of a group.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct Bookmark {
     section: Section,
     /// A member, an expression or a topic; empty where there is but one record.
     key: Arc<str>,
@@ -38,20 +38,20 @@ pub(crate) struct Place {
     partition: i32,
 }
 
-impl Place {
+impl Bookmark {
     /// Before all records of a group.
-    pub(crate) fn start() -> Place {
-        Place::of(Section::Start)
+    pub(crate) fn start() -> Bookmark {
+        Bookmark::of(Section::Start)
     }
 
     /// Behind the one record of a section.
-    pub(crate) fn of(section: Section) -> Place {
-        Place::at(section, &Arc::from(""))
+    pub(crate) fn of(section: Section) -> Bookmark {
+        Bookmark::at(section, &Arc::from(""))
     }
 
     /// Behind the record of that key.
-    pub(crate) fn at(section: Section, key: &Arc<str>) -> Place {
-        Place {
+    pub(crate) fn at(section: Section, key: &Arc<str>) -> Bookmark {
+        Bookmark {
             section,
             key: key.clone(),
             partition: 0,
@@ -59,10 +59,10 @@ impl Place {
     }
 
     /// Behind the offset of a partition.
-    pub(crate) fn offset(topic: &Arc<str>, partition: i32) -> Place {
-        Place {
+    pub(crate) fn offset(topic: &Arc<str>, partition: i32) -> Bookmark {
+        Bookmark {
             partition,
-            ..Place::at(Section::Offset, topic)
+            ..Bookmark::at(Section::Offset, topic)
         }
     }
 
@@ -96,7 +96,7 @@ impl Place {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotCursor {
     pub(crate) group: Arc<str>,
-    pub(crate) place: Place,
+    pub(crate) place: Bookmark,
 }
 
 #[cfg(test)]

@@ -59,11 +59,11 @@ pub(crate) struct Follower {
     pub(crate) topic: Arc<str>,
     /// The topic's id at the source.
     pub(crate) source_id: Uuid,
-    state: RefCell<State>,
+    state: RefCell<Following>,
 }
 
 #[derive(Default)]
-struct State {
+struct Following {
     leader: Option<Leader>,
     is_claimed: bool,
     trouble: Option<Trouble>,
@@ -111,9 +111,9 @@ impl Ask {
 
 impl Follower {
     pub(crate) fn new(replica: Replica, topic: &Topic) -> Self {
-        let state = State {
+        let state = Following {
             caught_up_ms: replica.appended_ms(),
-            ..State::default()
+            ..Following::default()
         };
         Self {
             replica,

@@ -66,11 +66,11 @@ pub(super) struct TaskWaker {
     hub: Arc<Hub>,
     /// Whether it is in the inbox.
     queued: AtomicBool,
-    state: UnsafeCell<State>,
+    state: UnsafeCell<Wakes>,
 }
 
 #[derive(Default)]
-struct State {
+struct Wakes {
     /// glommio's, while the task's future is there and has been polled.
     inner: Option<Waker>,
     /// The shard ends: the future is to be dropped at the next poll.
@@ -90,7 +90,7 @@ impl TaskWaker {
     }
 
     /// `f` must not wake, poll or drop anything that comes back here.
-    fn with_state<R>(&self, f: impl FnOnce(&mut State) -> R) -> R {
+    fn with_state<R>(&self, f: impl FnOnce(&mut Wakes) -> R) -> R {
         assert!(self.is_home(), "a task's state stays on its thread");
         // SAFETY: only the home thread gets here, and `f` does not come back here, so this is
         // the only reference.
@@ -221,17 +221,17 @@ pub(super) struct WithWaker<F> {
     future: Option<F>,
     task: Arc<TaskWaker>,
     waker: Waker,
-    place: Place,
+    place: TableEntry,
 }
 
 /// A task's entry in the table.
-struct Place {
+struct TableEntry {
     tasks: Tasks,
     /// None when it has left.
     index: Option<usize>,
 }
 
-impl Place {
+impl TableEntry {
     fn leave(&mut self) {
         if let Some(index) = self.index.take() {
             self.tasks.remove(index);
@@ -250,7 +250,7 @@ impl<F> WithWaker<F> {
             name,
             future: Some(future),
             waker: Waker::from(Arc::clone(&task)),
-            place: Place {
+            place: TableEntry {
                 index: Some(tasks.add(&task)),
                 tasks: tasks.clone(),
             },
@@ -259,7 +259,7 @@ impl<F> WithWaker<F> {
     }
 
     /// The future is gone, or about to go: nothing is left to wake.
-    fn let_go(task: &TaskWaker, place: &mut Place) {
+    fn let_go(task: &TaskWaker, place: &mut TableEntry) {
         let inner = task.with_state(|state| state.inner.take());
         drop(inner);
         place.leave();

@@ -26,10 +26,10 @@ type Job = Box<dyn FnOnce() + Send>;
 pub(crate) struct Blocking {
     /// What the process may run on; the shard itself is pinned.
     cpus: CpuSet,
-    state: RefCell<State>,
+    state: RefCell<Helper>,
 }
 
-enum State {
+enum Helper {
     Idle,
     /// Bounded by what calls: a task has one call under way, and a file is closed once.
     Started(Sender<Job>),
@@ -46,7 +46,7 @@ impl Blocking {
     pub(super) fn new(cpus: CpuSet) -> Blocking {
         Blocking {
             cpus,
-            state: RefCell::new(State::Idle),
+            state: RefCell::new(Helper::Idle),
         }
     }
 
@@ -92,13 +92,13 @@ impl Blocking {
 
     fn send(&self, job: Job) -> io::Result<()> {
         let mut state = self.state.borrow_mut();
-        if let State::Idle = *state {
-            *state = State::Started(self.start()?);
+        if let Helper::Idle = *state {
+            *state = Helper::Started(self.start()?);
         }
         let ended = || io::Error::other("the shard has ended");
         match &*state {
-            State::Started(jobs) => jobs.send(job).map_err(|_| ended()),
-            State::Idle | State::Ended => Err(ended()),
+            Helper::Started(jobs) => jobs.send(job).map_err(|_| ended()),
+            Helper::Idle | Helper::Ended => Err(ended()),
         }
     }
 
@@ -118,7 +118,7 @@ impl Blocking {
 
     /// Waits, not for long, until what has been called is done, and takes no more.
     pub(super) fn end(&self) {
-        let State::Started(jobs) = self.state.replace(State::Ended) else {
+        let Helper::Started(jobs) = self.state.replace(Helper::Ended) else {
             return;
         };
         let (done, is_done) = channel();

@@ -21,7 +21,7 @@ const POLL_NANOS_MIN: Nanos = 25_000;
 pub(super) struct Line<T> {
     /// By the number of the user.
     parties: Vec<Party<T>>,
-    order: BinaryHeap<Reverse<Place>>,
+    order: BinaryHeap<Reverse<Rank>>,
     clock: Nanos,
     /// Where the last poll for any user ended.
     furthest: Nanos,
@@ -41,7 +41,7 @@ struct Party<T> {
 
 /// By where its next poll would end, then by when it came.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Place {
+struct Rank {
     ends: Nanos,
     number: u64,
     begins: Nanos,
@@ -92,7 +92,7 @@ impl<T> Line<T> {
         let party = &mut self.parties[user];
         party.upto = party.upto.max(self.clock);
         self.places += 1;
-        self.order.push(Reverse(Place {
+        self.order.push(Reverse(Rank {
             ends: party.upto + party.last.max(POLL_NANOS_MIN),
             number: self.places,
             begins: party.upto,

@@ -66,7 +66,7 @@ impl FilesUnderWay {
     }
 }
 
-enum State {
+enum Standing {
     /// The kernel has it; who is woken, once somebody has asked.
     Waits(Option<Waker>),
     /// As `Waits`, of one that tells again and again until it ends; and all that it has told
@@ -80,7 +80,7 @@ enum State {
 
 struct Entry {
     generation: u32,
-    state: State,
+    state: Standing,
     work: Work,
 }
 
@@ -133,8 +133,8 @@ impl Operations {
         // The two highest numbers stand for no entry.
         self.next_generation.set((generation + 1) % (u32::MAX - 1));
         let state = match work.tells_more_than_its_end() {
-            true => State::Watches(None, 0),
-            false => State::Waits(None),
+            true => Standing::Watches(None, 0),
+            false => Standing::Waits(None),
         };
         let mut entries = self.entries.borrow_mut();
         let index = entries.insert(Entry {
@@ -173,12 +173,12 @@ impl Operations {
         let entry = entry.filter(|entry| is(entry, number));
         let entry = entry.expect("an operation that goes on has its entry");
         let waker = match &mut entry.state {
-            State::Watches(waker, told) => {
+            Standing::Watches(waker, told) => {
                 *told |= result;
                 waker.take()
             }
-            State::Abandoned => None,
-            State::Waits(_) | State::Done(_) => unreachable!("it tells once"),
+            Standing::Abandoned => None,
+            Standing::Waits(_) | Standing::Done(_) => unreachable!("it tells once"),
         };
         drop(entries);
         if let Some(waker) = waker {
@@ -192,19 +192,19 @@ impl Operations {
         let entry = entries.get_mut(index).filter(|entry| is(entry, number));
         let entry = entry.expect("an operation is completed once");
         self.files.ends(&entry.work, &self.kernel);
-        match std::mem::replace(&mut entry.state, State::Done(result)) {
-            State::Waits(waker) | State::Watches(waker, _) => {
+        match std::mem::replace(&mut entry.state, Standing::Done(result)) {
+            Standing::Waits(waker) | Standing::Watches(waker, _) => {
                 drop(entries);
                 if let Some(waker) = waker {
                     waker.wake();
                 }
             }
-            State::Abandoned => {
+            Standing::Abandoned => {
                 let entry = entries.remove(index);
                 drop(entries);
                 entry.work.forget(result);
             }
-            State::Done(_) => unreachable!("an operation is completed once"),
+            Standing::Done(_) => unreachable!("an operation is completed once"),
         }
     }
 }
@@ -241,21 +241,21 @@ impl Operation {
         let mut entries = self.operations.entries.borrow_mut();
         let entry = &mut entries[index];
         match &mut entry.state {
-            State::Done(result) => {
+            Standing::Done(result) => {
                 let result = *result;
                 let entry = entries.remove(index);
                 self.is_taken = true;
                 Poll::Ready((result, entry.work))
             }
-            State::Waits(Some(waker)) if waker.will_wake(cx.waker()) => Poll::Pending,
-            State::Waits(waker) => {
+            Standing::Waits(Some(waker)) if waker.will_wake(cx.waker()) => Poll::Pending,
+            Standing::Waits(waker) => {
                 let old = waker.replace(cx.waker().clone());
                 drop(entries);
                 drop(old);
                 Poll::Pending
             }
-            State::Watches(..) => unreachable!("it tells more than its end"),
-            State::Abandoned => unreachable!("its owner is here"),
+            Standing::Watches(..) => unreachable!("it tells more than its end"),
+            Standing::Abandoned => unreachable!("its owner is here"),
         }
     }
 
@@ -263,7 +263,7 @@ impl Operation {
     pub(super) fn poll_told(&mut self, cx: &mut Context<'_>) -> Poll<Told> {
         {
             let mut entries = self.operations.entries.borrow_mut();
-            if let State::Watches(waker, told) = &mut entries[index_of(self.number)].state {
+            if let Standing::Watches(waker, told) = &mut entries[index_of(self.number)].state {
                 let told = std::mem::take(told);
                 if told != 0 {
                     return Poll::Ready(Told::Events(told));
@@ -297,19 +297,19 @@ impl Drop for Operation {
         let index = index_of(self.number);
         let mut entries = self.operations.entries.borrow_mut();
         let entry = &mut entries[index];
-        match std::mem::replace(&mut entry.state, State::Abandoned) {
-            State::Done(result) => {
+        match std::mem::replace(&mut entry.state, Standing::Abandoned) {
+            Standing::Done(result) => {
                 let entry = entries.remove(index);
                 drop(entries);
                 entry.work.forget(result);
             }
-            State::Waits(waker) | State::Watches(waker, _) => {
+            Standing::Waits(waker) | Standing::Watches(waker, _) => {
                 // It completes all the same, one way or the other.
                 self.operations.kernel.give_up(self.number, &entry.work);
                 drop(entries);
                 drop(waker);
             }
-            State::Abandoned => unreachable!("its owner was here"),
+            Standing::Abandoned => unreachable!("its owner was here"),
         }
     }
 }

@@ -21,11 +21,11 @@ pub(super) struct Timer {
 /// The timers of a shard; as many as there are futures that wait for one.
 #[derive(Default)]
 pub(super) struct Timers {
-    state: RefCell<State>,
+    state: RefCell<Deadlines>,
 }
 
 #[derive(Default)]
-struct State {
+struct Deadlines {
     set: Slab<Entry>,
     /// By time, then by who came first. Those that were forgotten are still in it.
     order: BinaryHeap<Reverse<(u64, u64, usize)>>,
@@ -40,7 +40,7 @@ struct Entry {
 /// What is left of forgotten timers in the order, at most, beside as much as there are timers.
 const FORGOTTEN_MAX: usize = 64;
 
-impl State {
+impl Deadlines {
     fn is_set(&self, timer: Timer) -> bool {
         let entry = self.set.get(timer.index);
         entry.is_some_and(|entry| entry.number == timer.number)

@@ -40,7 +40,7 @@ const WAITING_MAX: usize = 65_536;
 /// What a record takes in a batch besides its key and value, at most: lengths, offset and time.
 const RECORD_OVERHEAD_BYTES: usize = 40;
 
-enum State<M> {
+enum Phase<M> {
     /// The log is being read: nothing is answered yet. `failed` if the last time it could not be.
     Loading {
         failed: bool,
@@ -53,7 +53,7 @@ enum State<M> {
 /// A coordinator on its partition.
 pub(crate) struct Runtime<M: Hosted> {
     partition: Rc<Partition>,
-    state: RefCell<State<M>>,
+    state: RefCell<Phase<M>>,
     waiting: Waiting<M::Reply>,
     /// What others are to do for the machine, each with the offset below which all has to be durable first.
     work: RefCell<Vec<(M::Work, i64)>>,
@@ -91,7 +91,7 @@ impl<M: Hosted> Runtime<M> {
     pub(crate) fn new(partition: Rc<Partition>, memory: Rc<CoordinatorMemory>) -> Rc<Self> {
         Rc::new(Self {
             partition,
-            state: RefCell::new(State::Loading { failed: false }),
+            state: RefCell::new(Phase::Loading { failed: false }),
             waiting: Waiting::new(WAITING_MAX),
             work: RefCell::default(),
             machines: Cell::new(0),
@@ -106,22 +106,22 @@ impl<M: Hosted> Runtime<M> {
 
     /// Whether the log is to be read.
     pub(crate) fn is_loading(&self) -> bool {
-        matches!(&*self.state.borrow(), State::Loading { .. })
+        matches!(&*self.state.borrow(), Phase::Loading { .. })
     }
 
     /// Whether it has ended for good.
     pub(crate) fn is_closed(&self) -> bool {
-        matches!(&*self.state.borrow(), State::Closed)
+        matches!(&*self.state.borrow(), Phase::Closed)
     }
 
     /// Why nothing can be asked now, if so.
     pub(crate) fn refusal(&self) -> Option<Trouble> {
         match &*self.state.borrow() {
-            State::Loading { failed: false } => Some(Trouble::Loading),
-            State::Serving(_) => None,
+            Phase::Loading { failed: false } => Some(Trouble::Loading),
+            Phase::Serving(_) => None,
             // As Kafka answers for a partition whose load has failed: clients look for the
             // coordinator again, and lists of groups go on without it.
-            State::Loading { failed: true } | State::Closed => Some(Trouble::NotCoordinator),
+            Phase::Loading { failed: true } | Phase::Closed => Some(Trouble::NotCoordinator),
         }
     }
 
@@ -136,7 +136,7 @@ impl<M: Hosted> Runtime<M> {
         self.snapshots.since.set(log);
         #[cfg(test)]
         self.snapshots.loaded.set(read);
-        *self.state.borrow_mut() = State::Serving(Box::new(machine));
+        *self.state.borrow_mut() = Phase::Serving(Box::new(machine));
         let sound = self.step(|machine, moment| machine.loaded(moment, topics));
         if planted::is(Planted::DecisionForgotten) {
             self.take_work();
@@ -148,7 +148,7 @@ impl<M: Hosted> Runtime<M> {
     pub(super) fn note_failed_load(&self) {
         count(Counter::FailedCoordinatorLoads);
         self.share.set(0);
-        if let State::Loading { failed } = &mut *self.state.borrow_mut() {
+        if let Phase::Loading { failed } = &mut *self.state.borrow_mut() {
             *failed = true;
         }
     }
@@ -167,7 +167,7 @@ impl<M: Hosted> Runtime<M> {
 
     /// Ends: who waits is told to look for another coordinator.
     pub(crate) fn close(&self) {
-        *self.state.borrow_mut() = State::Closed;
+        *self.state.borrow_mut() = Phase::Closed;
         self.share.set(0);
         self.waiting.refuse_all(Trouble::NotCoordinator);
     }
@@ -199,7 +199,7 @@ impl<M: Hosted> Runtime<M> {
     /// Forgets one that has gone before its answer came.
     pub(crate) fn forget(&self, number: u64) {
         if self.waiting.forget(number)
-            && let State::Serving(machine) = &mut *self.state.borrow_mut()
+            && let Phase::Serving(machine) = &mut *self.state.borrow_mut()
         {
             machine.cancel(ReplyTo(number));
         }
@@ -208,8 +208,8 @@ impl<M: Hosted> Runtime<M> {
     /// When something is due.
     pub(crate) fn deadline(&self) -> Option<Duration> {
         match &*self.state.borrow() {
-            State::Serving(machine) => machine.next_deadline(),
-            State::Loading { .. } | State::Closed => None,
+            Phase::Serving(machine) => machine.next_deadline(),
+            Phase::Loading { .. } | Phase::Closed => None,
         }
     }
 
@@ -232,7 +232,7 @@ impl<M: Hosted> Runtime<M> {
 
     /// A transaction that its log has records of has ended there.
     pub(crate) fn transaction_ended(&self, producer_id: i64, commits: bool) {
-        if let State::Serving(machine) = &mut *self.state.borrow_mut() {
+        if let Phase::Serving(machine) = &mut *self.state.borrow_mut() {
             let counts = planted::twist(Planted::AbortedOffsetsCount, commits, |_| true);
             machine.replay_end(producer_id, counts);
             self.share.set(machine.bytes());
@@ -273,7 +273,7 @@ impl<M: Hosted> Runtime<M> {
     fn step(&self, event: impl FnOnce(&mut M, &Moment) -> Outcome<M::Reply, M::Work>) -> bool {
         let outcome = {
             let mut state = self.state.borrow_mut();
-            let State::Serving(machine) = &mut *state else {
+            let Phase::Serving(machine) = &mut *state else {
                 return true;
             };
             let outcome = event(machine, &self.moment());
@@ -310,8 +310,8 @@ impl<M: Hosted> Runtime<M> {
         transaction: Option<(i64, i16)>,
     ) -> Result<(), StorageError> {
         let max = match &*self.state.borrow() {
-            State::Serving(machine) => machine.batch_and_snapshot_bytes().0.saturating_mul(2),
-            State::Loading { .. } | State::Closed => u64::MAX,
+            Phase::Serving(machine) => machine.batch_and_snapshot_bytes().0.saturating_mul(2),
+            Phase::Loading { .. } | Phase::Closed => u64::MAX,
         };
         let mut rest = &records[..];
         while !rest.is_empty() {
@@ -348,7 +348,7 @@ impl<M: Hosted> Runtime<M> {
     fn throw_away(&self, error: &StorageError, replies: Vec<(ReplyTo, M::Reply)>) {
         let partition = self.partition.name();
         tracing::warn!(partition, %error, "records of {} cannot be written: they are read anew", M::WHAT);
-        *self.state.borrow_mut() = State::Loading { failed: false };
+        *self.state.borrow_mut() = Phase::Loading { failed: false };
         self.share.set(0);
         // A request that can never be written must not come again and again.
         let refusal = match error {
@@ -379,7 +379,7 @@ impl<M: Hosted> Runtime<M> {
     /// Whether a snapshot is due and none is being made. If so, the caller makes it.
     pub(super) fn begin_snapshot(&self) -> bool {
         let snapshots = &self.snapshots;
-        let serves = matches!(&*self.state.borrow(), State::Serving(_));
+        let serves = matches!(&*self.state.borrow(), Phase::Serving(_));
         serves && snapshots.since.get() >= snapshots.due.get() && !snapshots.is_made.replace(true)
     }
 
@@ -388,7 +388,7 @@ impl<M: Hosted> Runtime<M> {
     pub(super) fn end_snapshot(&self, covered: u64, bytes: Option<u64>) {
         let Snapshots { since, due, .. } = &self.snapshots;
         self.snapshots.is_made.set(false);
-        let State::Serving(machine) = &*self.state.borrow() else {
+        let Phase::Serving(machine) = &*self.state.borrow() else {
             return;
         };
         let (_, least) = machine.batch_and_snapshot_bytes();
@@ -409,7 +409,7 @@ impl<M: Hosted> Runtime<M> {
         bytes: usize,
     ) -> Option<(Vec<Record>, Option<M::Cursor>)> {
         match &*self.state.borrow() {
-            State::Serving(serving) if self.machine() == machine => {
+            Phase::Serving(serving) if self.machine() == machine => {
                 Some(serving.snapshot_after(after, bytes))
             }
             _ => None,
@@ -430,7 +430,7 @@ impl<M: Hosted> Runtime<M> {
 
     /// Panics if what must hold does not. Gives the memory that it takes.
     pub(crate) fn check_invariants(&self) -> u64 {
-        if let State::Serving(machine) = &*self.state.borrow() {
+        if let Phase::Serving(machine) = &*self.state.borrow() {
             machine.check_invariants();
             assert_eq!(machine.bytes(), self.share.bytes());
         }

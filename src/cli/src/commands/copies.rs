@@ -15,7 +15,7 @@ use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use tailwater_client::{NewTopic, Producer, ProducerConfig, Thread, block_on};
 
-use super::offsets::{Place, Range};
+use super::offsets::{OffsetSpec, Range};
 use super::output::{Column, Question};
 use super::plan::Execute;
 use super::reading::Reading;
@@ -166,7 +166,7 @@ impl Export {
         let definition = json!({ "export": definition });
         let mut reading = Reading::begin(client, &self.topic, &[], false)?;
         reading.limit_to(Range {
-            from: Place::Start,
+            from: OffsetSpec::Start,
             to: None,
         })?;
         let mut progress = Progress::begin();

@@ -9,7 +9,7 @@ use jiff::{Timestamp, Zoned};
 use serde_json::json;
 use tailwater_client::{Committed, Consumer, Lag, When, block_on};
 
-use super::offsets::{Place, Range};
+use super::offsets::{OffsetSpec, Range};
 use super::output::{Column, Question};
 use super::plan::Execute;
 use super::target::Blocking;
@@ -240,19 +240,19 @@ impl Reset {
         let first = offsets(client, &now, When::Earliest)?;
         let end = offsets(client, &now, When::Latest)?;
         let timed = match to {
-            Place::At(ms) => offsets(client, &now, When::At(ms))?,
+            OffsetSpec::At(ms) => offsets(client, &now, When::At(ms))?,
             _ => Committed::new(),
         };
         let change = |(place, from): ((Arc<str>, i32), i64)| {
             let (first, end) = (first[&place], end[&place]);
             let at = if from < 0 { first } else { from };
             let to = match to {
-                Place::Start => first,
-                Place::End => end,
-                Place::Offset(offset) => offset,
-                Place::BeforeEnd(count) => at.saturating_sub_unsigned(count),
-                Place::AfterStart(count) => at.saturating_add_unsigned(count),
-                Place::At(_) => timed[&place],
+                OffsetSpec::Start => first,
+                OffsetSpec::End => end,
+                OffsetSpec::Offset(offset) => offset,
+                OffsetSpec::BeforeEnd(count) => at.saturating_sub_unsigned(count),
+                OffsetSpec::AfterStart(count) => at.saturating_add_unsigned(count),
+                OffsetSpec::At(_) => timed[&place],
             };
             (place, from, to.clamp(first, end))
         };

@@ -6,7 +6,7 @@ use super::{Usage, times};
 
 /// A place in every partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum OffsetSpec {
     Start,
     End,
     /// Before so many records from the end.
@@ -21,8 +21,8 @@ pub(super) enum Place {
 /// From one place to another; to where there is an end now if that is `None`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Range {
-    pub(super) from: Place,
-    pub(super) to: Option<Place>,
+    pub(super) from: OffsetSpec,
+    pub(super) to: Option<OffsetSpec>,
 }
 
 impl Range {
@@ -41,7 +41,7 @@ impl Range {
     }
 }
 
-fn place(text: &str) -> Result<Place, Usage> {
+fn place(text: &str) -> Result<OffsetSpec, Usage> {
     let wrong = || {
         Usage(format!(
             "`{text}` is no offset: write start, end, 100, 100:200, -5 (the last five), +5 (after five), or @ and a time"
@@ -49,12 +49,12 @@ fn place(text: &str) -> Result<Place, Usage> {
     };
     let count = |text: &str| text.parse::<u64>().map_err(|_| wrong());
     match text {
-        "start" | "beginning" | "earliest" => Ok(Place::Start),
-        "end" | "latest" => Ok(Place::End),
+        "start" | "beginning" | "earliest" => Ok(OffsetSpec::Start),
+        "end" | "latest" => Ok(OffsetSpec::End),
         _ => match (text.strip_prefix('-'), text.strip_prefix('+')) {
-            (Some(last), _) => Ok(Place::BeforeEnd(count(last)?)),
-            (_, Some(after)) => Ok(Place::AfterStart(count(after)?)),
-            _ => Ok(Place::Offset(
+            (Some(last), _) => Ok(OffsetSpec::BeforeEnd(count(last)?)),
+            (_, Some(after)) => Ok(OffsetSpec::AfterStart(count(after)?)),
+            _ => Ok(OffsetSpec::Offset(
                 i64::try_from(count(text)?).map_err(|_| wrong())?,
             )),
         },
@@ -64,8 +64,8 @@ fn place(text: &str) -> Result<Place, Usage> {
 /// A time has colons, too: the first at which both sides are times divides them.
 fn between_times(text: &str, now: &Zoned) -> Result<Range, Usage> {
     let at = |text: &str| match text {
-        "end" => Ok(Place::End),
-        _ => times::moment(text, now).map(Place::At),
+        "end" => Ok(OffsetSpec::End),
+        _ => times::moment(text, now).map(OffsetSpec::At),
     };
     let whole = at(text);
     if let Ok(from) = whole {
@@ -92,16 +92,20 @@ mod tests {
         let now: Zoned = "2026-03-02T10:00:00+00:00[UTC]".parse().unwrap();
         let hour = 1_772_445_600_000 - 3_600_000;
         for (text, from, to) in [
-            ("start", Place::Start, None),
-            ("-5", Place::BeforeEnd(5), None),
-            ("+5", Place::AfterStart(5), None),
-            ("100:200", Place::Offset(100), Some(Place::Offset(200))),
-            ("@-1h:end", Place::At(hour), Some(Place::End)),
-            ("@2026-03-02T09:00", Place::At(hour), None),
+            ("start", OffsetSpec::Start, None),
+            ("-5", OffsetSpec::BeforeEnd(5), None),
+            ("+5", OffsetSpec::AfterStart(5), None),
+            (
+                "100:200",
+                OffsetSpec::Offset(100),
+                Some(OffsetSpec::Offset(200)),
+            ),
+            ("@-1h:end", OffsetSpec::At(hour), Some(OffsetSpec::End)),
+            ("@2026-03-02T09:00", OffsetSpec::At(hour), None),
             (
                 "@2026-03-02T09:00:2026-03-02T10:00",
-                Place::At(hour),
-                Some(Place::At(hour + 3_600_000)),
+                OffsetSpec::At(hour),
+                Some(OffsetSpec::At(hour + 3_600_000)),
             ),
         ] {
             assert_eq!(

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tailwater_client::{Consumer, Fetched, Thread, When, block_on};
 
 use super::Usage;
-use super::offsets::{Place, Range};
+use super::offsets::{OffsetSpec, Range};
 use super::target::Blocking;
 
 /// How long one question waits for records.
@@ -89,7 +89,7 @@ impl Reading {
     }
 
     /// Of each partition its index, its first offset, and that place.
-    pub(super) fn places(&mut self, place: Place) -> anyhow::Result<Vec<(i32, i64, i64)>> {
+    pub(super) fn places(&mut self, place: OffsetSpec) -> anyhow::Result<Vec<(i32, i64, i64)>> {
         let bounds = self.bounds.clone().into_iter();
         let place = bounds.map(|(index, (first, end))| {
             let at = self.offset(index, place)?;
@@ -100,7 +100,7 @@ impl Reading {
 
     /// Reads that range of each partition.
     pub(super) fn limit_to(&mut self, range: Range) -> anyhow::Result<()> {
-        if let Some(Place::AfterStart(count)) = range.to {
+        if let Some(OffsetSpec::AfterStart(count)) = range.to {
             let text = format!("+{count} says where to begin: -n ends after so many records");
             return Err(Usage(text).into());
         }
@@ -111,7 +111,7 @@ impl Reading {
                 Some(to) => self.offset(index, to)?.min(end),
                 None => end,
             };
-            if let Place::AfterStart(count) = range.from {
+            if let OffsetSpec::AfterStart(count) = range.from {
                 self.skips.insert(index, count);
             }
             self.stops.insert(index, stop);
@@ -124,17 +124,17 @@ impl Reading {
         Ok(())
     }
 
-    fn offset(&mut self, index: i32, place: Place) -> anyhow::Result<i64> {
+    fn offset(&mut self, index: i32, place: OffsetSpec) -> anyhow::Result<i64> {
         let (first, end) = self.bounds[&index];
         Ok(match place {
-            Place::Start | Place::AfterStart(_) => first,
-            Place::End => end,
-            Place::Offset(offset) => offset,
-            Place::At(ms) => {
+            OffsetSpec::Start | OffsetSpec::AfterStart(_) => first,
+            OffsetSpec::End => end,
+            OffsetSpec::Offset(offset) => offset,
+            OffsetSpec::At(ms) => {
                 let wanted = [(Arc::clone(&self.topic), index, When::At(ms))];
                 block_on(self.consumer.client().offsets(&wanted))?[0].unwrap_or(end)
             }
-            Place::BeforeEnd(count) => self.before_end(index, count)?,
+            OffsetSpec::BeforeEnd(count) => self.before_end(index, count)?,
         })
     }
 

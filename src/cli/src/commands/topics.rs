@@ -9,7 +9,7 @@ use jiff::Zoned;
 use serde_json::json;
 use tailwater_client::{ConfigChange, NewTopic, Topic, block_on};
 
-use super::offsets::{Place, Range};
+use super::offsets::{OffsetSpec, Range};
 use super::output::{Column, Question, Row};
 use super::plan::Execute;
 use super::reading::Reading;
@@ -399,7 +399,7 @@ impl Trim {
     fn changes(&self) -> anyhow::Result<Vec<(i32, i64, i64)>> {
         let place = match Range::parse(&self.before, &Zoned::now())? {
             Range {
-                from: Place::AfterStart(_),
+                from: OffsetSpec::AfterStart(_),
                 ..
             } => return Err(Usage("--before takes no +N".to_owned()).into()),
             Range { from, to: None } => from,

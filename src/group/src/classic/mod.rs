@@ -25,7 +25,7 @@ use tailwater_coordinator::{Record, TimerId};
 
 use crate::error::GroupError;
 use crate::memory::{MEMBER_BYTES, group_bytes};
-use crate::parts::{Place, Section};
+use crate::parts::{Bookmark, Section};
 use crate::records::{GroupValue, Key};
 use crate::step::Step;
 
@@ -387,11 +387,11 @@ impl ClassicGroup {
     }
 
     /// The record that rebuilds it, unless it was given.
-    pub(crate) fn part(&self, after: &Place) -> Option<(Place, Record)> {
+    pub(crate) fn part(&self, after: &Bookmark) -> Option<(Bookmark, Record)> {
         let value = self.durable.as_ref();
         let value = value.filter(|_| after.is_before(Section::Classic))?;
         let record = self.key().record(value.clone());
-        Some((Place::of(Section::Classic), record))
+        Some((Bookmark::of(Section::Classic), record))
     }
 
     /// Ends all its timers: it is about to be forgotten.

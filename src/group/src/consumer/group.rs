@@ -17,7 +17,7 @@ use super::timers::{Due, Timers};
 use crate::assignor::{Assignor, Partitions};
 use crate::config::GroupConfig;
 use crate::memory::{MEMBER_BYTES, group_bytes};
-use crate::parts::{Place, Section};
+use crate::parts::{Bookmark, Section};
 use crate::records::{
     ConsumerGroupValue, ConsumerMemberValue, CurrentValue, Key, RegexValue, TargetEpochValue,
     TargetMemberValue,
@@ -408,27 +408,28 @@ impl ConsumerGroup {
 
     /// Records that make the group out of nothing.
     pub(crate) fn snapshot(&self, out: &mut Vec<Record>) {
-        out.extend(self.parts(&Place::start()).map(|(_, record)| record));
+        out.extend(self.parts(&Bookmark::start()).map(|(_, record)| record));
     }
 
     /// The same, behind a place.
-    pub(crate) fn parts(&self, after: &Place) -> impl Iterator<Item = (Place, Record)> {
+    pub(crate) fn parts(&self, after: &Bookmark) -> impl Iterator<Item = (Bookmark, Record)> {
         use Section::{Current, Epoch, Regex, Target, TargetEpoch, Told};
         let told = after.rest(Told, &self.members);
-        let told = told.map(|(id, member)| (Place::at(Told, id), self.told_record(member)));
+        let told = told.map(|(id, member)| (Bookmark::at(Told, id), self.told_record(member)));
         let epoch = after.is_before(Epoch).then(|| self.epoch_record());
-        let epoch = epoch.map(|record| (Place::of(Epoch), record));
+        let epoch = epoch.map(|record| (Bookmark::of(Epoch), record));
         let regexes = after.rest(Regex, &self.regexes).map(|(regex, value)| {
             let record = self.regex_key(regex).record(value.encode());
-            (Place::at(Regex, regex), record)
+            (Bookmark::at(Regex, regex), record)
         });
         let targets = after.rest(Target, &self.targets);
-        let targets = targets.map(|(id, it)| (Place::at(Target, id), self.target_record(id, it)));
+        let targets =
+            targets.map(|(id, it)| (Bookmark::at(Target, id), self.target_record(id, it)));
         let target_epoch = after.is_before(TargetEpoch);
         let target_epoch = target_epoch.then(|| self.target_epoch_record());
-        let target_epoch = target_epoch.map(|record| (Place::of(TargetEpoch), record));
+        let target_epoch = target_epoch.map(|record| (Bookmark::of(TargetEpoch), record));
         let current = after.rest(Current, &self.members);
-        let current = current.map(|(id, it)| (Place::at(Current, id), self.current_record(it)));
+        let current = current.map(|(id, it)| (Bookmark::at(Current, id), self.current_record(it)));
         let members = told.chain(epoch).chain(regexes);
         members.chain(targets).chain(target_epoch).chain(current)
     }

@@ -16,7 +16,7 @@ pub(crate) use pending::Pending;
 use tailwater_coordinator::Record;
 
 use crate::memory::{COMMITTED_BYTES, METADATA_BYTES, OFFSET_BYTES, TOPIC_BYTES};
-use crate::parts::{Place, Section};
+use crate::parts::{Bookmark, Section};
 use crate::records::{Key, OffsetValue};
 
 /// Offsets of a topic, by partition.
@@ -147,8 +147,8 @@ impl Offsets {
     pub(crate) fn parts(
         &self,
         group: &Arc<str>,
-        after: &Place,
-    ) -> impl Iterator<Item = (Place, Record)> {
+        after: &Bookmark,
+    ) -> impl Iterator<Item = (Bookmark, Record)> {
         let topics = self.of(group);
         // A topic that was begun, and those after it.
         let begun = topics.zip(after.behind_offset());
@@ -166,7 +166,7 @@ impl Offsets {
             let group = group.clone();
             partitions.map(move |(partition, value)| {
                 let record = key(&group, topic, *partition).record(value.encode());
-                (Place::offset(topic, *partition), record)
+                (Bookmark::offset(topic, *partition), record)
             })
         })
     }

@@ -35,7 +35,7 @@ pub(crate) enum Step {
 }
 
 /// Where a login is.
-enum State {
+enum LoginPhase {
     /// There is nothing to do, or it is done.
     In,
     /// Nobody has said how they want to log in.
@@ -61,7 +61,7 @@ struct Entering {
 /// See the module.
 pub(crate) struct Login {
     entrance: Arc<Entrance>,
-    state: RefCell<State>,
+    state: RefCell<LoginPhase>,
     /// How the client logged in last.
     mechanism: Cell<Option<Mechanism>>,
     /// How it wants to log in now, and as whom: for the audit log.
@@ -75,8 +75,8 @@ impl Login {
     /// Of a connection that has just come in.
     pub(crate) fn new(entrance: Arc<Entrance>) -> Self {
         let state = match entrance.sasl {
-            Some(_) => State::Out,
-            None => State::In,
+            Some(_) => LoginPhase::Out,
+            None => LoginPhase::In,
         };
         Self {
             entrance,
@@ -95,7 +95,7 @@ impl Login {
 
     /// Whether a message of an exchange is due.
     pub(crate) fn is_under_way(&self) -> bool {
-        !matches!(*self.state.borrow(), State::In | State::Out)
+        !matches!(*self.state.borrow(), LoginPhase::In | LoginPhase::Out)
     }
 
     /// Whether the next frame is a message of the login and no request.
@@ -115,12 +115,16 @@ impl Login {
     pub(crate) fn admit(&self, api: ApiKey) -> Result<(), LoginError> {
         let refuse = |why: &str| Err(LoginError(format!("{} has come {why}", api.name())));
         match (&*self.state.borrow(), api) {
-            (State::In, ApiKey::SaslHandshake | ApiKey::SaslAuthenticate | ApiKey::ApiVersions)
-            | (State::Out, ApiKey::SaslHandshake | ApiKey::ApiVersions)
-            | (State::Chosen(_) | State::Proving(..) | State::Refused, ApiKey::SaslAuthenticate) => {
-                Ok(())
-            }
-            (State::In, _) => match self.session_ends.get() {
+            (
+                LoginPhase::In,
+                ApiKey::SaslHandshake | ApiKey::SaslAuthenticate | ApiKey::ApiVersions,
+            )
+            | (LoginPhase::Out, ApiKey::SaslHandshake | ApiKey::ApiVersions)
+            | (
+                LoginPhase::Chosen(_) | LoginPhase::Proving(..) | LoginPhase::Refused,
+                ApiKey::SaslAuthenticate,
+            ) => Ok(()),
+            (LoginPhase::In, _) => match self.session_ends.get() {
                 Some(ends) if ends <= now() => refuse("after the session's time was up"),
                 _ => Ok(()),
             },
@@ -141,7 +145,7 @@ impl Login {
             mechanism.ok_or_else(|| LoginError(format!("Unsupported SASL mechanism {name}")))?;
         self.is_bare.set(is_bare);
         self.wants.replace((mechanism.name(), Box::default()));
-        self.state.replace(State::Chosen(mechanism));
+        self.state.replace(LoginPhase::Chosen(mechanism));
         Ok(())
     }
 
@@ -155,17 +159,17 @@ impl Login {
         access: &Access,
         message: &[u8],
     ) -> Result<Step, LoginError> {
-        let state = self.state.replace(State::Refused);
+        let state = self.state.replace(LoginPhase::Refused);
         match state {
-            State::Chosen(mechanism) => self.begin(shard, access, mechanism, message).await,
-            State::Proving(exchange, entering) => {
+            LoginPhase::Chosen(mechanism) => self.begin(shard, access, mechanism, message).await,
+            LoginPhase::Proving(exchange, entering) => {
                 let mechanism = Mechanism::Scram(exchange.mechanism());
                 let proof = exchange.finish(message);
                 let proof = proof.map_err(|_| self.invalid(mechanism))?;
                 self.enter(access, mechanism, entering, proof.into_bytes())
             }
-            State::Refused => Err(self.invalid(Mechanism::OAuthBearer)),
-            State::In | State::Out => unreachable!("`admit` was asked"),
+            LoginPhase::Refused => Err(self.invalid(Mechanism::OAuthBearer)),
+            LoginPhase::In | LoginPhase::Out => unreachable!("`admit` was asked"),
         }
     }
 
@@ -210,7 +214,7 @@ impl Login {
                 let exchange = ServerExchange::new(scram, first, credential);
                 let challenge = exchange.challenge().into_bytes();
                 self.state
-                    .replace(State::Proving(Box::new(exchange), entering));
+                    .replace(LoginPhase::Proving(Box::new(exchange), entering));
                 Ok(Step::Challenge(challenge))
             }
             Mechanism::Plain => {
@@ -289,7 +293,7 @@ impl Login {
         self.session_ends
             .set(lifetime.map(|lifetime| now() + lifetime));
         self.mechanism.set(Some(mechanism));
-        self.state.replace(State::In);
+        self.state.replace(LoginPhase::In);
         access.enter(entering.principal);
         Ok(Step::In(answer, lifetime.unwrap_or_default()))
     }

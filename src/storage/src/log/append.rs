@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tailwater_record::BatchHeader;
 use tailwater_shards::wall_clock_ms;
 
-use super::{Appended, Log, State, Sync};
+use super::{Appended, Contents, Log, Sync};
 use crate::config::LogConfig;
 use crate::error::StorageError;
 use crate::segment::Segment;
@@ -158,7 +158,7 @@ impl Log {
     }
 }
 
-fn must_roll(state: &State, config: &LogConfig, end: i64, len: u64, now_ms: i64) -> bool {
+fn must_roll(state: &Contents, config: &LogConfig, end: i64, len: u64, now_ms: i64) -> bool {
     let Some(active) = state.segments.back() else {
         return true;
     };

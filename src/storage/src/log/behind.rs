@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use tailwater_shards::planted::{self, Planted};
 
-use super::{Log, Run, State};
+use super::{Contents, Log, Run};
 use crate::config::BLOCK;
 use crate::segment::SegmentName;
 use crate::segment::index::MemIndex;
@@ -25,7 +25,7 @@ pub(crate) struct WriteBehind {
 }
 
 /// How many bytes of the segment are durable, wherever they are.
-fn durable_bytes(state: &State, base: i64, durable: i64) -> Option<u64> {
+fn durable_bytes(state: &Contents, base: i64, durable: i64) -> Option<u64> {
     let mut upto = None;
     for run in state.tail.outstanding() {
         if run.span.end > durable || run.span.segment > base {

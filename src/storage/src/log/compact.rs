@@ -10,7 +10,7 @@ use std::rc::Rc;
 
 use tailwater_shards::planted::{self, Planted};
 
-use super::{Log, State};
+use super::{Contents, Log};
 use crate::config::Compaction;
 use crate::ids::Timeline;
 use crate::segment::{Lease, Segment, SegmentName};
@@ -56,7 +56,7 @@ impl From<Segment> for Doomed {
 pub(super) type LastBatches = Rc<dyn Fn() -> Option<BTreeMap<i64, i64>>>;
 
 /// The segments before the last, with where each ends.
-fn closed(state: &State, durable: i64) -> impl Iterator<Item = (&Segment, i64)> {
+fn closed(state: &Contents, durable: i64) -> impl Iterator<Item = (&Segment, i64)> {
     let ends = state.segments.iter().skip(1).map(|next| next.base);
     state
         .segments

@@ -92,7 +92,7 @@ struct Inner {
     dropped: Cell<bool>,
     /// A caller has opened it, not only recovery.
     opened: Cell<bool>,
-    state: RefCell<State>,
+    state: RefCell<Contents>,
     observer: RefCell<Option<Rc<dyn Fn()>>>,
     producers: RefCell<Producers>,
     aborted: RefCell<Aborted>,
@@ -101,7 +101,7 @@ struct Inner {
     damage: RefCell<Option<Box<Corrupt>>>,
 }
 
-struct State {
+struct Contents {
     segments: VecDeque<Segment>,
     tail: Tail,
     epochs: Epochs,
@@ -143,7 +143,7 @@ impl Log {
             run.place.file.note(tp);
             tail.push(run);
         }
-        let state = State {
+        let state = Contents {
             segments: found.segments,
             tail,
             epochs: found.epochs,

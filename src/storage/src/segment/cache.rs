@@ -58,7 +58,7 @@ impl Value {
 }
 
 #[derive(Default)]
-struct State {
+struct Entries {
     values: BTreeMap<Key, (u64, Value)>,
     by_use: BTreeMap<u64, Key>,
     /// Read ahead, and not used yet.
@@ -70,7 +70,7 @@ struct State {
 
 /// The cache of one shard.
 pub(crate) struct ReadCache {
-    state: RefCell<State>,
+    state: RefCell<Entries>,
     bytes_max: Cell<usize>,
     /// How far to read ahead, in parts of a chunk.
     ahead: Cell<u64>,
@@ -281,7 +281,7 @@ impl ReadCache {
     }
 
     pub(crate) fn clear(&self) {
-        *self.state.borrow_mut() = State::default();
+        *self.state.borrow_mut() = Entries::default();
     }
 }
 

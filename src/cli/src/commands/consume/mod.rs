@@ -13,7 +13,7 @@ use jiff::Zoned;
 use signal_hook::consts::SIGINT;
 use tailwater_client::{Fetched, Member, Record, Thread, When, block_on};
 
-use super::offsets::{Place, Range};
+use super::offsets::{OffsetSpec, Range};
 use super::output::Column;
 use super::reading::{Reading, WAIT};
 use super::target::Target;
@@ -211,7 +211,7 @@ impl Consume {
     fn range(&self) -> anyhow::Result<Range> {
         let now = Zoned::now();
         let at = |ms| Range {
-            from: Place::At(ms),
+            from: OffsetSpec::At(ms),
             to: None,
         };
         if let Some(last) = &self.last {
@@ -259,7 +259,7 @@ impl Consume {
         )?;
         let last = u64::try_from(tail).unwrap_or(u64::MAX);
         reading.limit_to(Range {
-            from: Place::BeforeEnd(last),
+            from: OffsetSpec::BeforeEnd(last),
             to: None,
         })?;
         let mut records: Vec<(i32, Record)> = Vec::new();
@@ -296,15 +296,15 @@ impl Consume {
     ) -> anyhow::Result<()> {
         let start = match range {
             Range {
-                from: Place::Start,
+                from: OffsetSpec::Start,
                 to: None,
             } => When::Earliest,
             Range {
-                from: Place::End,
+                from: OffsetSpec::End,
                 to: None,
             } => When::Latest,
             Range {
-                from: Place::At(ms),
+                from: OffsetSpec::At(ms),
                 to: None,
             } => When::At(ms),
             _ => {
