@@ -431,6 +431,13 @@ fn tell(outcome: &Outcome) {
             println!("{name:18} {}", line(times));
         }
     }
+    if let Some(stops) = &outcome.stops {
+        println!("{stops}");
+    }
+    let between = outcome.between_stops();
+    if between.len() > 0 {
+        println!("{:18} {}", "between stops", line(&between));
+    }
 }
 
 /// The histograms of a load, all from the intended time on, in microseconds when they are told.

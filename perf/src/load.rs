@@ -15,6 +15,7 @@ use crate::poller::{Poller, Wait};
 use crate::producer::Producer;
 use crate::reader::{Reader, ReaderPlan, Reads};
 use crate::schedule::{Schedule, Window};
+use crate::stops::Stops;
 use crate::tally::{Outcome, Shared, Tally};
 
 /// When requests are sent.
@@ -79,6 +80,8 @@ pub(crate) fn run(load: &Load) -> anyhow::Result<Outcome> {
         lasting_ns: load.lasting_ns,
         ..Outcome::default()
     };
+    let window = Window::of(start_ns, load.warm_up_ns, load.lasting_ns);
+    let mut stops = Ok(None);
     let ended: Vec<anyhow::Result<Outcome>> = std::thread::scope(|scope| {
         let running: Vec<_> = workers
             .into_iter()
@@ -90,6 +93,9 @@ pub(crate) fn run(load: &Load) -> anyhow::Result<Outcome> {
                 })
             })
             .collect();
+        if !closed {
+            stops = Stops::watch(window);
+        }
         let joined = running.into_iter().map(|thread| thread.join());
         joined
             .map(|ended| {
@@ -97,11 +103,11 @@ pub(crate) fn run(load: &Load) -> anyhow::Result<Outcome> {
             })
             .collect()
     });
+    outcome.stops = stops?;
     for ended in ended {
         outcome.merge(&ended?);
     }
     let tails = load.readers.iter().filter(|plan| plan.reads == Reads::Tail);
-    let window = Window::of(start_ns, load.warm_up_ns, load.lasting_ns);
     outcome.give_up_reading(tails.count() as u64, window, clock::now_ns());
     Ok(outcome)
 }
@@ -172,6 +178,9 @@ impl Worker {
         let shared = Arc::clone(&self.shared);
         let (reads_tail, expects_answers) = (self.reads_tail, self.expects_answers);
         let mut tally = Tally::new(window, start_ns, shared, reads_tail, expects_answers);
+        if matches!(self.pace, Pace::Open { .. }) {
+            tally.keep_spans();
+        }
         for reader in &mut self.readers {
             reader.ask()?;
         }

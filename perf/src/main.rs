@@ -31,6 +31,7 @@ mod references;
 mod report;
 mod schedule;
 mod sink;
+mod stops;
 mod store;
 mod suite;
 mod tally;

@@ -1,10 +1,12 @@
 //! What came of a load, counted while it runs.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use crate::clock::SECOND_NS;
 use crate::schedule::Window;
+use crate::stops::Stops;
 use crate::times::Times;
 
 /// What came of it. A request counts if it was meant to be sent in the measured time.
@@ -36,12 +38,24 @@ pub(crate) struct Outcome {
     pub(crate) sent: Moments,
     /// Of those that they got.
     pub(crate) read: Moments,
+    /// When the host stopped all cores; watched in open loops.
+    pub(crate) stops: Option<Stops>,
+    /// Of an open loop: from when to when each of its first [`SPANS_MAX`] requests counts in `latency`.
+    pub(crate) spans: Vec<Range<u64>>,
 }
 
 impl Outcome {
     /// Acknowledged records a second.
     pub(crate) fn per_second(&self) -> f64 {
         self.records as f64 * SECOND_NS as f64 / self.lasting_ns.max(1) as f64
+    }
+
+    /// `latency` without the requests that met a stop of the host, if there was one.
+    pub(crate) fn between_stops(&self) -> Times {
+        let stops = self.stops.as_ref().filter(|stops| stops.total_ms() > 0.0);
+        stops
+            .map(|stops| stops.between(&self.spans))
+            .unwrap_or_default()
     }
 
     /// Adds another thread's.
@@ -56,6 +70,7 @@ impl Outcome {
         self.caught_up_ns = self.caught_up_ns.or(other.caught_up_ns);
         self.sent.merge(&other.sent);
         self.read.merge(&other.read);
+        self.spans.extend_from_slice(&other.spans);
     }
 
     /// What `readers` of the tail have not got by `now_ns` is as old as it is then, at least. Of the
@@ -74,6 +89,9 @@ impl Outcome {
         }
     }
 }
+
+/// A thread keeps the spans of so many requests: 64 MiB. Later ones count in `latency` alone.
+const SPANS_MAX: usize = 4 << 20;
 
 /// So finely it is known when a record that did not come was meant to be sent.
 const MOMENT_NS: u64 = SECOND_NS / 1000;
@@ -149,6 +167,19 @@ impl Tally {
         }
     }
 
+    /// Keeps the span of each request from here on.
+    pub(crate) fn keep_spans(&mut self) {
+        self.outcome.spans.reserve_exact(SPANS_MAX);
+    }
+
+    fn took(&mut self, intended_ns: u64, now_ns: u64) {
+        let Outcome { latency, spans, .. } = &mut self.outcome;
+        latency.record(now_ns.saturating_sub(intended_ns));
+        if spans.len() < spans.capacity() {
+            spans.push(intended_ns..now_ns);
+        }
+    }
+
     /// What it has come to.
     pub(crate) fn outcome(self) -> Outcome {
         self.outcome
@@ -174,9 +205,7 @@ impl Tally {
     pub(crate) fn answered(&mut self, intended_ns: u64, now_ns: u64, records: u64) {
         self.outcome.handled += records;
         if self.window.has(intended_ns) {
-            self.outcome
-                .latency
-                .record(now_ns.saturating_sub(intended_ns));
+            self.took(intended_ns, now_ns);
         }
         if self.window.has(now_ns) {
             self.outcome.records += records;
@@ -187,9 +216,7 @@ impl Tally {
     pub(crate) fn unanswered(&mut self, intended_ns: u64, now_ns: u64) {
         if self.window.has(intended_ns) {
             self.outcome.unanswered += 1;
-            self.outcome
-                .latency
-                .record(now_ns.saturating_sub(intended_ns));
+            self.took(intended_ns, now_ns);
         }
     }
 

@@ -55,6 +55,7 @@ impl Measured {
         for (name, times) in [
             ("latency", &outcome.latency),
             ("send delay", &outcome.send_delay),
+            ("between the host's stops", &outcome.between_stops()),
             ("produce to consume", &outcome.consume),
         ] {
             if times.len() > 0 {
@@ -62,6 +63,10 @@ impl Measured {
             }
         }
         let facts = &mut measured.facts;
+        if let Some(stops) = &outcome.stops {
+            facts.insert("host stopped, ms", stops.total_ms());
+            facts.extend(stops.beat_ms().map(|ms| ("its beat, ms", ms)));
+        }
         if workload.acks != 0 {
             facts.insert("records/s", outcome.per_second());
             facts.insert("unanswered", outcome.unanswered as f64);

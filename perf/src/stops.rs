@@ -1,0 +1,148 @@
+//! The host's stops: times in which no core of this machine ran. A host that rations its guests makes them at a
+//! steady beat, and they would pass for the broker's tail.
+//!
+//! A thread on each core sleeps in short ticks and notes when it wakes late. One late core is busy; all at once
+//! have been stopped. With one core the two cannot be told apart, and nothing is watched.
+
+use std::fmt;
+use std::ops::Range;
+use std::time::Duration;
+
+use crate::clock::now_ns;
+use crate::machine;
+use crate::schedule::Window;
+use crate::times::Times;
+
+/// How long a watcher sleeps. A stop has begun up to so long before it is seen.
+const TICK_NS: u64 = 4_000_000;
+/// A watcher that is less late may have waited for its turn on a busy core.
+const LATE_NS: u64 = 4_000_000;
+
+/// From when to when all cores stood still, in order.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Stops(Vec<Range<u64>>);
+
+impl Stops {
+    /// Watches all cores that this process may use until the window ends. `None` if that is one core.
+    pub(crate) fn watch(window: Window) -> anyhow::Result<Option<Self>> {
+        let cpus = machine::usable_cpus()?;
+        if cpus.len() < 2 {
+            return Ok(None);
+        }
+        std::thread::scope(|scope| {
+            let watch = |cpu| scope.spawn(move || late_wakes(cpu, window));
+            let watchers: Vec<_> = cpus.into_iter().map(watch).collect();
+            let late = watchers
+                .into_iter()
+                .map(|own| own.join().expect("a watcher only sleeps"));
+            Ok(Some(Self::common(late.collect::<anyhow::Result<_>>()?)))
+        })
+    }
+
+    fn common(of_cores: Vec<Vec<Range<u64>>>) -> Self {
+        let both = |ours: Vec<Range<u64>>, theirs: Vec<Range<u64>>| {
+            let cut = |own: &Range<u64>| {
+                let other = overlap(&theirs, own)?;
+                Some(own.start.max(other.start)..own.end.min(other.end))
+            };
+            ours.iter().filter_map(cut).collect()
+        };
+        Self(of_cores.into_iter().reduce(both).unwrap_or_default())
+    }
+
+    /// How long they were seen to last together, in milliseconds.
+    pub(crate) fn total_ms(&self) -> f64 {
+        self.0.iter().map(|stop| stop.end - stop.start).sum::<u64>() as f64 / 1e6
+    }
+
+    /// From the end of one stop to the end of the next, if most are that far apart to a twentieth.
+    pub(crate) fn beat_ms(&self) -> Option<f64> {
+        let mut apart: Vec<u64> = self
+            .0
+            .windows(2)
+            .map(|pair| pair[1].end - pair[0].end)
+            .collect();
+        apart.sort_unstable();
+        let median = *apart.get(apart.len() / 2)?;
+        let near = apart
+            .iter()
+            .filter(|ns| ns.abs_diff(median) <= median / 20)
+            .count();
+        (near >= 3 && 2 * near > apart.len()).then_some(median as f64 / 1e6)
+    }
+
+    /// The times of those requests that met no stop. Working off what a stop has piled up is among them.
+    pub(crate) fn between(&self, requests: &[Range<u64>]) -> Times {
+        let mut times = Times::default();
+        for request in requests
+            .iter()
+            .filter(|own| overlap(&self.0, own).is_none())
+        {
+            times.record(request.end.saturating_sub(request.start));
+        }
+        times
+    }
+}
+
+impl fmt::Display for Stops {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "the host stopped all cores {} times, for {:.0} ms or more",
+            self.0.len(),
+            self.total_ms()
+        )?;
+        match self.beat_ms() {
+            Some(ms) => write!(f, ", at a beat of {ms:.0} ms"),
+            None => Ok(()),
+        }
+    }
+}
+
+/// The first of the ordered spans that overlaps `own`.
+fn overlap<'a>(spans: &'a [Range<u64>], own: &Range<u64>) -> Option<&'a Range<u64>> {
+    let first = spans.partition_point(|span| span.end <= own.start);
+    spans.get(first).filter(|span| span.start < own.end)
+}
+
+fn late_wakes(cpu: usize, window: Window) -> anyhow::Result<Vec<Range<u64>>> {
+    machine::pin(cpu)?;
+    let (mut late, mut woke_ns) = (Vec::new(), now_ns());
+    while woke_ns < window.end_ns {
+        let due_ns = woke_ns + TICK_NS;
+        std::thread::sleep(Duration::from_nanos(TICK_NS));
+        woke_ns = now_ns();
+        if woke_ns >= due_ns + LATE_NS && woke_ns > window.begin_ns {
+            late.push(due_ns..woke_ns);
+        }
+    }
+    Ok(late)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn spans(ms: &[(u64, u64)]) -> Vec<Range<u64>> {
+        ms.iter()
+            .map(|(from, to)| from * 1_000_000..to * 1_000_000)
+            .collect()
+    }
+
+    #[test]
+    fn one_late_core_is_no_stop_and_what_it_holds_up_stays_in_the_tail() {
+        let one = spans(&[(85, 100), (130, 160), (188, 200), (285, 300), (385, 400)]);
+        let other = spans(&[(87, 100), (186, 200), (285, 300), (385, 400)]);
+        let stops = Stops::common(vec![one, other]);
+        let told = "the host stopped all cores 4 times, for 55 ms or more, at a beat of 100 ms";
+        assert_eq!(stops.to_string(), told);
+        let between = stops.between(&spans(&[(10, 11), (50, 101), (130, 160), (199, 201)]));
+        assert_eq!((between.len(), between.ns(1.0) / 1_000_000), (2, 30));
+    }
+
+    #[test]
+    fn stops_at_odd_times_have_no_beat() {
+        let odd = spans(&[(0, 10), (50, 60), (300, 310), (420, 430), (1000, 1010)]);
+        assert_eq!(Stops(odd).beat_ms(), None);
+    }
+}
