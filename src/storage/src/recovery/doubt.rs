@@ -15,6 +15,7 @@ use super::RecoveryReport;
 use super::past::Checkpoints;
 use super::replay::Replay;
 use super::scan::OldWal;
+use super::verdict::Verdict;
 use crate::checkpoint::writer::{directory, file_name, slot};
 use crate::error::{Corrupt, StorageError};
 use crate::ids::Generation;
@@ -54,18 +55,22 @@ pub(super) fn judge(
         let (file, position) = place(data_dir, checkpoints, key, testified(&key));
         let is_needed = has_freed(wals, checkpoints, key) || is_past_gone(wals, checkpoints, key);
         let what = "a checkpoint that had been durable is damaged";
-        if is_needed {
-            let retired_by = newest.filter(|newest| !is_there(&key) && newest.0 > key.0);
-            let (file, position) = retired_by.map_or((file, position), |(_, file, at)| (file, at));
-            return Err(StorageError::corrupt(file, position, what));
-        }
-        if is_rotten {
-            newest.get_or_insert((key.0, file.clone(), position));
-            report.damage.push(Corrupt {
-                file,
-                position,
-                what: format!("{what}, but nothing that it freed is gone"),
-            });
+        match Verdict::of_checkpoint(is_rotten, is_needed) {
+            Verdict::Torn => {}
+            Verdict::Refused => {
+                let retired_by = newest.filter(|newest| !is_there(&key) && newest.0 > key.0);
+                let (file, position) =
+                    retired_by.map_or((file, position), |(_, file, at)| (file, at));
+                return Err(StorageError::corrupt(file, position, what));
+            }
+            Verdict::Damaged => {
+                newest.get_or_insert((key.0, file.clone(), position));
+                report.damage.push(Corrupt {
+                    file,
+                    position,
+                    what: format!("{what}, but nothing that it freed is gone"),
+                });
+            }
         }
     }
     // A run of the past may have gone to its segment, which the damaged group said.

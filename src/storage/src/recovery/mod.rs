@@ -3,7 +3,7 @@
 //! On shard 0, before any client: lock, sync every WAL, read checkpoints and WALs, put every log
 //! together, raise the generation durably, and seal the WALs of the past in the new generation's
 //! first commit. Until the generation is raised nothing is altered. No segment is read and no
-//! file of an idle partition opened.
+//! file of an idle partition opened. [`verdict`] has the table of what damage comes to.
 #![deny(clippy::indexing_slicing)]
 
 mod doubt;
@@ -19,6 +19,7 @@ mod replay;
 mod scan;
 mod seal;
 mod seeds;
+mod verdict;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use tailwater_shards::planted::{self, Planted};
 
+use super::verdict::Verdict;
 use crate::config::BLOCK;
 use crate::error::Corrupt;
 use crate::fields::blocks;
@@ -336,10 +337,14 @@ impl OldWal {
         let evidence = Evidence::after(lsn, walk.ahead.as_deref().unwrap_or_default());
         walk.scanned.checkpoint = walk.scanned.checkpoint.max(evidence.checkpoint);
         walk.proven_lsn = walk.proven_lsn.max(evidence.durable_lsn);
-        let durable = evidence.durable_lsn.max(known.durable_lsn);
-        let durable = durable.max(known.seal.unwrap_or(0));
-        let durable = planted::twist(Planted::RotTakenForTornTail, durable, |_| 0);
-        if durable <= lsn {
+        let proofs = [
+            evidence.durable_lsn,
+            known.durable_lsn,
+            known.seal.unwrap_or(0),
+        ];
+        let durable = proofs.into_iter().fold(0, u64::max);
+        let proofs = planted::twist(Planted::RotTakenForTornTail, proofs, |_| [0; 3]);
+        if Verdict::of_commit(lsn, proofs) == Verdict::Torn {
             walk.scanned.torn = evidence.next.is_some() || matches!(found, Found::Broken(..));
             return false;
         }
