@@ -1,7 +1,6 @@
 //! What every engine on this machine takes from it alike: clocks, randomness, and its end.
 
 use std::sync::OnceLock;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The exit code of a process ended by `fatal` (EX_IOERR).
 const FATAL_EXIT_CODE: i32 = 74;
@@ -17,6 +16,8 @@ fn clock_base() -> u64 {
 pub(crate) enum Clock {
     /// Precise to the nanosecond.
     Monotonic = libc::CLOCK_MONOTONIC as isize,
+    /// Since 1970; the kernel lets nobody set it to before.
+    Wall = libc::CLOCK_REALTIME as isize,
     /// For how long this thread has had a processor. The kernel has to be entered.
     ThreadProcessor = libc::CLOCK_THREAD_CPUTIME_ID as isize,
 }
@@ -47,9 +48,7 @@ pub(crate) fn now_nanos() -> u64 {
 }
 
 pub(crate) fn wall_clock_ms() -> i64 {
-    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
-    // A clock set before 1970 reads as 1970.
-    since_epoch.map_or(0, |d| i64::try_from(d.as_millis()).unwrap_or(i64::MAX))
+    (Clock::Wall.nanos() / 1_000_000).cast_signed()
 }
 
 pub(crate) fn random_u64() -> u64 {

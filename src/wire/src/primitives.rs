@@ -252,10 +252,11 @@ impl<'a> Reader<'a> {
         let Some(bytes) = self.nullable_str_bytes(lengths)? else {
             return Ok(None);
         };
-        let text = String::from_utf8_lossy(bytes);
-        if let Cow::Owned(text) = &text {
-            self.charge(text.len())?;
+        if let Ok(text) = str::from_utf8(bytes) {
+            return Ok(Some(Cow::Borrowed(text)));
         }
+        let text = String::from_utf8_lossy(bytes);
+        self.charge(text.len())?;
         Ok(Some(text))
     }
 
