@@ -307,6 +307,32 @@ impl History {
             steps,
         }
     }
+
+    /// Whether it has steps that this property judges. Not every history has groups, keys or transactions.
+    pub fn bears_on(&self, property: &str) -> bool {
+        self.commands().any(|command| match property {
+            "transactions" => matches!(command, Command::Transact(_)),
+            "compacted" => matches!(command, Command::ProduceKeyed(_)),
+            _ => matches!(command, Command::Group(_)) || !property.starts_with("group_"),
+        })
+    }
+
+    /// Whether its transactions write to a write-cached topic.
+    pub fn caches_transactions(&self) -> bool {
+        self.commands().any(|command| match command {
+            Command::Create { topic, configs, .. } => {
+                *topic == transactions::TOPIC && configs.contains(&("write.caching", "true"))
+            }
+            _ => false,
+        })
+    }
+
+    fn commands(&self) -> impl Iterator<Item = &Command> {
+        self.steps.iter().filter_map(|step| match &step.what {
+            What::Client(_, command) => Some(command),
+            _ => None,
+        })
+    }
 }
 
 struct Draw {

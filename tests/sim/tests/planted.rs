@@ -5,7 +5,7 @@
 use std::sync::Mutex;
 
 use tailwater_shards::planted::Planted;
-use tailwater_sim::{Options, Violation, run};
+use tailwater_sim::{History, Options, Violation, run_history};
 
 /// The bugs, and the properties that each is to be caught by.
 const BUGS: [(Planted, &[&str]); 34] = [
@@ -73,8 +73,14 @@ fn caught(bug: Planted, wanted: &[&str], first: u64) -> Option<(u64, Violation)>
         ..Options::default()
     };
     (1..=SEEDS_MAX).find_map(|count| {
-        let violation = run(first + count, &planted).err()?;
-        let holds_without = || run(first + count, &Options::default()).is_ok();
+        let history = History::of_seed(first + count, planted.rot_one_in);
+        // Drawing a history costs little, running it much.
+        let is_reached = bug != Planted::CachedNotSettled || history.caches_transactions();
+        if !is_reached || !wanted.iter().any(|property| history.bears_on(property)) {
+            return None;
+        }
+        let violation = run_history(&history, &planted).err()?;
+        let holds_without = || run_history(&history, &Options::default()).is_ok();
         let is_right = wanted.contains(&violation.property) && holds_without();
         is_right.then_some((count, violation))
     })
