@@ -6,6 +6,8 @@
 use std::io;
 use std::path::Path;
 
+use futures_util::future::LocalBoxFuture;
+
 use crate::context;
 use crate::engine::{EngineHandle, names};
 use crate::sim::engine::dir as sim;
@@ -31,52 +33,52 @@ macro_rules! dispatch {
 }
 
 /// Makes the directory and those above it that are missing.
-pub async fn create_all(path: &Path) -> io::Result<()> {
-    dispatch!(create_all(path))
+pub fn create_all(path: &Path) -> LocalBoxFuture<'_, io::Result<()>> {
+    Box::pin(async move { dispatch!(create_all(path)) })
 }
 
 /// What is in the directory, sorted by name. A name that is not UTF-8 is `InvalidData`: none
 /// of ours are.
-pub async fn list(path: &Path) -> io::Result<Vec<Entry>> {
-    dispatch!(list(path))
+pub fn list(path: &Path) -> LocalBoxFuture<'_, io::Result<Vec<Entry>>> {
+    Box::pin(async move { dispatch!(list(path)) })
 }
 
 /// Gives `from` the name `to`, in place of a file that had it.
-pub async fn rename(from: &Path, to: &Path) -> io::Result<()> {
-    dispatch!(rename(from, to))
+pub fn rename<'a>(from: &'a Path, to: &'a Path) -> LocalBoxFuture<'a, io::Result<()>> {
+    Box::pin(async move { dispatch!(rename(from, to)) })
 }
 
 /// Removes the file.
-pub async fn remove_file(path: &Path) -> io::Result<()> {
-    dispatch!(remove_file(path))
+pub fn remove_file(path: &Path) -> LocalBoxFuture<'_, io::Result<()>> {
+    Box::pin(async move { dispatch!(remove_file(path)) })
 }
 
 /// Removes the directory if nothing is in it; else `DirectoryNotEmpty`.
-pub async fn remove_dir(path: &Path) -> io::Result<()> {
-    dispatch!(remove_dir(path))
+pub fn remove_dir(path: &Path) -> LocalBoxFuture<'_, io::Result<()>> {
+    Box::pin(async move { dispatch!(remove_dir(path)) })
 }
 
 /// Removes the directory and all in it.
-pub async fn remove_dir_all(path: &Path) -> io::Result<()> {
-    dispatch!(remove_dir_all(path))
+pub fn remove_dir_all(path: &Path) -> LocalBoxFuture<'_, io::Result<()>> {
+    Box::pin(async move { dispatch!(remove_dir_all(path)) })
 }
 
 /// Makes the names in the directory durable (fsync of the directory).
-pub async fn sync(path: &Path) -> io::Result<()> {
-    dispatch!(sync(path))
+pub fn sync(path: &Path) -> LocalBoxFuture<'_, io::Result<()>> {
+    Box::pin(async move { dispatch!(sync(path)) })
 }
 
 /// Whether there is a file or directory of this name.
-pub async fn exists(path: &Path) -> io::Result<bool> {
-    dispatch!(exists(path))
+pub fn exists(path: &Path) -> LocalBoxFuture<'_, io::Result<bool>> {
+    Box::pin(async move { dispatch!(exists(path)) })
 }
 
 /// What tells the file from every other that there is: a copy has another, a renamed one the same.
-pub async fn identity(path: &Path) -> io::Result<u128> {
-    dispatch!(identity(path))
+pub fn identity(path: &Path) -> LocalBoxFuture<'_, io::Result<u128>> {
+    Box::pin(async move { dispatch!(identity(path)) })
 }
 
 /// Bytes free to this process, and bytes in all, of the file system that holds `path`.
-pub async fn free_bytes(path: &Path) -> io::Result<(u64, u64)> {
-    dispatch!(free_bytes(path))
+pub fn free_bytes(path: &Path) -> LocalBoxFuture<'_, io::Result<(u64, u64)>> {
+    Box::pin(async move { dispatch!(free_bytes(path)) })
 }

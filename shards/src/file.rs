@@ -10,6 +10,7 @@ use std::path::Path;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
 
 use crate::buf::{BLOCK_BYTES, SharedBuf};
 use crate::context::{self, ShardContext};
@@ -60,20 +61,22 @@ macro_rules! dispatch {
 
 impl File {
     /// Opens or makes the file at `path`.
-    pub async fn open(path: &Path, options: OpenOptions) -> io::Result<File> {
-        let context = context::current();
-        let OpenOptions { create_new, write } = options;
-        let write = write || create_new;
-        let inner = match &context.engine {
-            EngineHandle::Glommio(_) => {
-                Inner::Glommio(glommio::File::open(path, create_new, write).await?)
-            }
-            EngineHandle::Native(shard) => {
-                Inner::Native(native::File::open(shard, path, create_new, write).await?)
-            }
-            EngineHandle::Sim(_) => Inner::Sim(sim::File::open(path, create_new, write).await?),
-        };
-        Ok(File { inner, context })
+    pub fn open(path: &Path, options: OpenOptions) -> LocalBoxFuture<'_, io::Result<File>> {
+        Box::pin(async move {
+            let context = context::current();
+            let OpenOptions { create_new, write } = options;
+            let write = write || create_new;
+            let inner = match &context.engine {
+                EngineHandle::Glommio(_) => {
+                    Inner::Glommio(glommio::File::open(path, create_new, write).await?)
+                }
+                EngineHandle::Native(shard) => {
+                    Inner::Native(native::File::open(shard, path, create_new, write).await?)
+                }
+                EngineHandle::Sim(_) => Inner::Sim(sim::File::open(path, create_new, write).await?),
+            };
+            Ok(File { inner, context })
+        })
     }
 
     /// Takes the exclusive advisory lock (flock) on this very descriptor, if nobody has it. It
@@ -103,8 +106,13 @@ impl File {
 
     /// Writes the whole buffer at `pos` and makes it durable, in the way that the engine does
     /// best. Covers also what had been written before this began, as [`File::sync`] does.
-    pub async fn write_durable(&self, class: IoClass, pos: u64, buf: &SharedBuf) -> io::Result<()> {
-        self.write_durable_noting(class, pos, buf, |_| ()).await
+    pub fn write_durable<'a>(
+        &'a self,
+        class: IoClass,
+        pos: u64,
+        buf: &'a SharedBuf,
+    ) -> LocalBoxFuture<'a, io::Result<()>> {
+        Box::pin(async move { self.write_durable_noting(class, pos, buf, |_| ()).await })
     }
 
     /// As [`File::write_durable`], and tells `written` when the write had ended and its sync had
@@ -129,40 +137,49 @@ impl File {
 
     /// Reads `len` bytes at `pos`, both multiples of [`BLOCK_BYTES`]; fewer only at the end of
     /// the file.
-    pub async fn read(&self, class: IoClass, pos: u64, len: usize) -> io::Result<Bytes> {
-        assert_aligned(pos, len);
-        let _admitted = self.context.io.admit(class).await;
-        let result = dispatch!(self, file => file.read(pos, len).await);
-        self.count(class, |stats| {
-            stats.reads += 1;
-            stats.bytes_read += result.as_ref().map_or(0, |bytes| bytes.len() as u64);
-        });
-        result
+    pub fn read(
+        &self,
+        class: IoClass,
+        pos: u64,
+        len: usize,
+    ) -> LocalBoxFuture<'_, io::Result<Bytes>> {
+        Box::pin(async move {
+            assert_aligned(pos, len);
+            let _admitted = self.context.io.admit(class).await;
+            let result = dispatch!(self, file => file.read(pos, len).await);
+            self.count(class, |stats| {
+                stats.reads += 1;
+                stats.bytes_read += result.as_ref().map_or(0, |bytes| bytes.len() as u64);
+            });
+            result
+        })
     }
 
     /// The length in bytes.
-    pub async fn size(&self) -> io::Result<u64> {
-        dispatch!(self, file => file.size().await)
+    pub fn size(&self) -> LocalBoxFuture<'_, io::Result<u64>> {
+        Box::pin(async move { dispatch!(self, file => file.size().await) })
     }
 
     /// Cuts the file off, or extends it by a hole, so that it is `len` bytes long.
-    pub async fn truncate(&self, len: u64) -> io::Result<()> {
-        dispatch!(self, file => file.truncate(len).await)
+    pub fn truncate(&self, len: u64) -> LocalBoxFuture<'_, io::Result<()>> {
+        Box::pin(async move { dispatch!(self, file => file.truncate(len).await) })
     }
 
     /// Reserves space for the first `len` bytes; the file's length stays as it is. The space
     /// is unwritten: it reads as nothing, and writing to it costs more than overwriting.
-    pub async fn preallocate(&self, len: u64) -> io::Result<()> {
-        dispatch!(self, file => file.preallocate(len).await)
+    pub fn preallocate(&self, len: u64) -> LocalBoxFuture<'_, io::Result<()>> {
+        Box::pin(async move { dispatch!(self, file => file.preallocate(len).await) })
     }
 
     /// Closes this clone. Dropping does the same without waiting for it.
-    pub async fn close(self) {
-        match self.inner {
-            Inner::Glommio(file) => file.close().await,
-            Inner::Native(file) => file.close().await,
-            Inner::Sim(file) => file.close().await,
-        }
+    pub fn close(self) -> LocalBoxFuture<'static, ()> {
+        Box::pin(async move {
+            match self.inner {
+                Inner::Glommio(file) => file.close().await,
+                Inner::Native(file) => file.close().await,
+                Inner::Sim(file) => file.close().await,
+            }
+        })
     }
 
     fn count(&self, class: IoClass, change: impl FnOnce(&mut ClassStats)) {

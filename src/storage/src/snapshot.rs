@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
 use tailwater_shards::planted::{self, Planted};
 use tailwater_shards::{BLOCK_BYTES, DmaBuf, File, IoClass, OpenOptions, dir};
 use uuid::Uuid;
@@ -129,20 +130,25 @@ impl Log {
     ///
     /// # Errors
     /// Failed I/O, or a disk that is full: there is no snapshot then, and nothing else is wrong.
-    pub async fn begin_snapshot(&self, from: i64) -> Result<SnapshotWriter, StorageError> {
-        let shared = self.shared()?;
-        if shared.is_full() || shared.stopping.get() || self.is_dropped() {
-            return Err(StorageError::ShuttingDown);
-        }
-        let file = self.create(&shared).await?;
-        Ok(SnapshotWriter {
-            shared,
-            log: self.clone(),
-            file,
-            from,
-            pieces: 0,
-            end: BLOCK_BYTES as u64,
-            chain: 0,
+    pub fn begin_snapshot(
+        &self,
+        from: i64,
+    ) -> LocalBoxFuture<'_, Result<SnapshotWriter, StorageError>> {
+        Box::pin(async move {
+            let shared = self.shared()?;
+            if shared.is_full() || shared.stopping.get() || self.is_dropped() {
+                return Err(StorageError::ShuttingDown);
+            }
+            let file = self.create(&shared).await?;
+            Ok(SnapshotWriter {
+                shared,
+                log: self.clone(),
+                file,
+                from,
+                pieces: 0,
+                end: BLOCK_BYTES as u64,
+                chain: 0,
+            })
         })
     }
 
@@ -174,19 +180,21 @@ impl Log {
     }
 
     /// The snapshot to begin with, if there is one that may be believed.
-    pub async fn open_snapshot(&self) -> Option<SnapshotReader> {
-        let shared = self.shared().ok()?;
-        let path = directory(&shared, self.topic_partition()).join(NAME);
-        let file = File::open(&path, READ_ONLY).await.ok()?;
-        match self.read_header(&shared, &file, &path).await {
-            Ok(reader) => Some(reader),
-            Err(what) => {
-                let partition = self.topic_partition();
-                tracing::warn!(%partition, what, "a snapshot is left aside");
-                file.close().await;
-                None
+    pub fn open_snapshot(&self) -> LocalBoxFuture<'_, Option<SnapshotReader>> {
+        Box::pin(async move {
+            let shared = self.shared().ok()?;
+            let path = directory(&shared, self.topic_partition()).join(NAME);
+            let file = File::open(&path, READ_ONLY).await.ok()?;
+            match self.read_header(&shared, &file, &path).await {
+                Ok(reader) => Some(reader),
+                Err(what) => {
+                    let partition = self.topic_partition();
+                    tracing::warn!(%partition, what, "a snapshot is left aside");
+                    file.close().await;
+                    None
+                }
             }
-        }
+        })
     }
 
     async fn read_header(
@@ -300,58 +308,60 @@ impl SnapshotWriter {
     ///
     /// # Errors
     /// Failed I/O: the snapshot before it counts still.
-    pub async fn finish(mut self) -> Result<u64, StorageError> {
-        let upto = self.log.appended_end().0;
-        if planted::is(Planted::SnapshotSkipsRecords) {
-            self.from = upto;
-        }
-        if let Some(last) = upto.checked_sub(1)
-            && let Some(ticket) = self.log.ticket_of(last)
-            && !planted::is(Planted::SnapshotAheadOfLog)
-        {
-            self.shared.wal.durable(ticket).await?;
-        }
-        let tp = self.log.topic_partition();
-        let mut body = Writer::default();
-        body.uuid(tp.topic);
-        body.i32(tp.partition);
-        body.i64(self.from);
-        body.i64(upto);
-        body.i32(self.log.epoch_before(self.from));
-        body.i32(self.log.epoch_before(upto));
-        body.u64(self.pieces);
-        body.u64(self.end);
-        body.u32(self.chain);
-        let header = FileHeader {
-            kind: Kind::Snapshot,
-            cluster_id: self.shared.cluster_id,
-            generation: self.shared.generation,
-            body: body.0,
-        };
-        let (new, path) = (self.path(NEW_NAME), self.path(NAME));
-        let header = header.encode().freeze();
-        self.file
-            .write(IoClass::Maintenance, 0, &header)
-            .await
-            .map_err(StorageError::io("cannot write", &new))?;
-        self.file
-            .sync(IoClass::Maintenance)
-            .await
-            .map_err(StorageError::unsynced(&new))?;
-        self.file.close().await;
-        if self.log.is_dropped() {
-            return Err(StorageError::ShuttingDown);
-        }
-        dir::rename(&new, &path)
-            .await
-            .map_err(StorageError::io("cannot rename", &new))?;
-        let directory = directory(&self.shared, tp);
-        let synced = sync_upwards(&directory, &self.shared.config.data_dir).await;
-        if let Err(error) = synced {
-            // Segments' names may be among what is lost.
-            tailwater_shards::fatal(&format!("a directory cannot be synced: {error}"));
-        }
-        Ok(self.end)
+    pub fn finish(mut self) -> LocalBoxFuture<'static, Result<u64, StorageError>> {
+        Box::pin(async move {
+            let upto = self.log.appended_end().0;
+            if planted::is(Planted::SnapshotSkipsRecords) {
+                self.from = upto;
+            }
+            if let Some(last) = upto.checked_sub(1)
+                && let Some(ticket) = self.log.ticket_of(last)
+                && !planted::is(Planted::SnapshotAheadOfLog)
+            {
+                self.shared.wal.durable(ticket).await?;
+            }
+            let tp = self.log.topic_partition();
+            let mut body = Writer::default();
+            body.uuid(tp.topic);
+            body.i32(tp.partition);
+            body.i64(self.from);
+            body.i64(upto);
+            body.i32(self.log.epoch_before(self.from));
+            body.i32(self.log.epoch_before(upto));
+            body.u64(self.pieces);
+            body.u64(self.end);
+            body.u32(self.chain);
+            let header = FileHeader {
+                kind: Kind::Snapshot,
+                cluster_id: self.shared.cluster_id,
+                generation: self.shared.generation,
+                body: body.0,
+            };
+            let (new, path) = (self.path(NEW_NAME), self.path(NAME));
+            let header = header.encode().freeze();
+            self.file
+                .write(IoClass::Maintenance, 0, &header)
+                .await
+                .map_err(StorageError::io("cannot write", &new))?;
+            self.file
+                .sync(IoClass::Maintenance)
+                .await
+                .map_err(StorageError::unsynced(&new))?;
+            self.file.close().await;
+            if self.log.is_dropped() {
+                return Err(StorageError::ShuttingDown);
+            }
+            dir::rename(&new, &path)
+                .await
+                .map_err(StorageError::io("cannot rename", &new))?;
+            let directory = directory(&self.shared, tp);
+            let synced = sync_upwards(&directory, &self.shared.config.data_dir).await;
+            if let Err(error) = synced {
+                // Segments' names may be among what is lost.
+                tailwater_shards::fatal(&format!("a directory cannot be synced: {error}"));
+            }
+            Ok(self.end)
+        })
     }
 }
 

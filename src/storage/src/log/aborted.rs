@@ -13,6 +13,7 @@ use std::ops::RangeBounds;
 use std::path::Path;
 
 use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
 use tailwater_shards::{BLOCK_BYTES, DmaBuf, IoClass, SharedBuf, dir};
 use uuid::Uuid;
 
@@ -163,32 +164,34 @@ impl Log {
     ///
     /// # Errors
     /// A file that is damaged or cannot be read.
-    pub async fn aborted(
+    pub fn aborted(
         &self,
         from: i64,
         upto: i64,
-    ) -> Result<Vec<AbortedTransaction>, ReadError> {
-        let Found { mut listed, filed } = self.find_aborted(from, upto);
-        for name in filed {
-            let shared = self.shared().map_err(|_| ReadError::Dropped)?;
-            let key = Key::Aborted(self.inner.tp, name);
-            let entries = match shared.cache.bytes(key, 0) {
-                Some(entries) => entries,
-                None => {
-                    let path = aborted_path(&shared.config.data_dir, self.inner.tp, name);
-                    let read = read(&path, name.base).await;
-                    // It may have been deleted while the disk was asked.
-                    if read.is_err() && !self.has_segment(name) {
-                        continue;
+    ) -> LocalBoxFuture<'_, Result<Vec<AbortedTransaction>, ReadError>> {
+        Box::pin(async move {
+            let Found { mut listed, filed } = self.find_aborted(from, upto);
+            for name in filed {
+                let shared = self.shared().map_err(|_| ReadError::Dropped)?;
+                let key = Key::Aborted(self.inner.tp, name);
+                let entries = match shared.cache.bytes(key, 0) {
+                    Some(entries) => entries,
+                    None => {
+                        let path = aborted_path(&shared.config.data_dir, self.inner.tp, name);
+                        let read = read(&path, name.base).await;
+                        // It may have been deleted while the disk was asked.
+                        if read.is_err() && !self.has_segment(name) {
+                            continue;
+                        }
+                        shared.cache.keep_bytes(key, read?)
                     }
-                    shared.cache.keep_bytes(key, read?)
-                }
-            };
-            let reaches =
-                |one: &AbortedTransaction| one.first_offset < upto && one.last_offset >= from;
-            listed.extend(entries_of(&entries).filter(reaches));
-        }
-        Ok(listed)
+                };
+                let reaches =
+                    |one: &AbortedTransaction| one.first_offset < upto && one.last_offset >= from;
+                listed.extend(entries_of(&entries).filter(reaches));
+            }
+            Ok(listed)
+        })
     }
 
     pub(super) fn count_aborted_trim(&self) {

@@ -4,6 +4,7 @@
 //! across two chunks of a cold read, and there only the header.
 
 use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
 use tailwater_record::batches;
 use tailwater_shards::IoClass;
 use tailwater_shards::planted::{self, Planted};
@@ -59,62 +60,64 @@ impl Log {
     ///
     /// # Errors
     /// `from` outside the log, damage, a log that is dropped or truncated meanwhile, failed I/O.
-    pub async fn read(
+    pub fn read(
         &self,
         from: i64,
         upto: i64,
         max_bytes: usize,
         at_least_one: bool,
-    ) -> Result<Read, ReadError> {
-        let upto = upto.min(self.inner.written.get());
-        let want = Want {
-            upto,
-            max_bytes,
-            at_least_one,
-        };
-        let mut read = Read::default();
-        let mut at = from;
-        let timeline = self.timeline();
-        self.check_range(from)?;
-        while at < upto && (read.bytes < max_bytes || (at_least_one && read.bytes == 0)) {
-            let before = at;
-            self.check_timeline(timeline)?;
-            if read.bytes == 0 {
-                // It may have been deleted while the disk was asked: that is not an empty read.
-                self.check_range(from)?;
-            }
-            let step = match self.source(at) {
-                Source::Memory(run, mem) => self.take(&mut read, &mut at, &run, &mem, &want),
-                Source::Wal(run) => match self.read_run(&run).await {
-                    Ok(Some(mem)) => self.take(&mut read, &mut at, &run, &mem, &want),
-                    Ok(None) => continue,
-                    Err(error) => Err(error),
-                },
-                Source::Gap(next) => {
-                    at = next;
-                    continue;
-                }
-                Source::Segment(source) => {
-                    Box::pin(self.read_segment(&mut read, &mut at, source, &want)).await
-                }
-                Source::Nowhere => break,
+    ) -> LocalBoxFuture<'_, Result<Read, ReadError>> {
+        Box::pin(async move {
+            let upto = upto.min(self.inner.written.get());
+            let want = Want {
+                upto,
+                max_bytes,
+                at_least_one,
             };
-            self.check_timeline(timeline)?;
-            match step {
-                Ok(true) if at > before => {}
-                Ok(_) => break,
-                Err(error) => {
-                    // What was deleted meanwhile is out of range, not damaged.
+            let mut read = Read::default();
+            let mut at = from;
+            let timeline = self.timeline();
+            self.check_range(from)?;
+            while at < upto && (read.bytes < max_bytes || (at_least_one && read.bytes == 0)) {
+                let before = at;
+                self.check_timeline(timeline)?;
+                if read.bytes == 0 {
+                    // It may have been deleted while the disk was asked: that is not an empty read.
                     self.check_range(from)?;
-                    if read.bytes > 0 {
-                        break;
+                }
+                let step = match self.source(at) {
+                    Source::Memory(run, mem) => self.take(&mut read, &mut at, &run, &mem, &want),
+                    Source::Wal(run) => match self.read_run(&run).await {
+                        Ok(Some(mem)) => self.take(&mut read, &mut at, &run, &mem, &want),
+                        Ok(None) => continue,
+                        Err(error) => Err(error),
+                    },
+                    Source::Gap(next) => {
+                        at = next;
+                        continue;
                     }
-                    return Err(error);
+                    Source::Segment(source) => {
+                        Box::pin(self.read_segment(&mut read, &mut at, source, &want)).await
+                    }
+                    Source::Nowhere => break,
+                };
+                self.check_timeline(timeline)?;
+                match step {
+                    Ok(true) if at > before => {}
+                    Ok(_) => break,
+                    Err(error) => {
+                        // What was deleted meanwhile is out of range, not damaged.
+                        self.check_range(from)?;
+                        if read.bytes > 0 {
+                            break;
+                        }
+                        return Err(error);
+                    }
                 }
             }
-        }
-        read.next = at;
-        Ok(read)
+            read.next = at;
+            Ok(read)
+        })
     }
 
     /// Like [`Self::read`], from memory alone; `None` if that takes the disk.

@@ -2,6 +2,7 @@
 //! the index and their headers, records inside one batch.
 
 use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
 use tailwater_record::{BatchHeader, Limits, Workspace, batches, first_at_or_after};
 
 use super::{Log, TimestampHit};
@@ -15,62 +16,69 @@ impl Log {
     ///
     /// # Errors
     /// Those of [`Log::read`].
-    pub async fn offset_for_timestamp(
+    pub fn offset_for_timestamp(
         &self,
         timestamp: i64,
         upto: i64,
-    ) -> Result<Option<TimestampHit>, ReadError> {
-        let first = {
-            let state = self.inner.state.borrow();
-            state
-                .segments
-                .iter()
-                .find(|s| s.max_timestamp >= timestamp)
-                .map(|s| s.base)
-        };
-        let Some(base) = first else { return Ok(None) };
-        let from = Box::pin(self.offset_before_timestamp(base, timestamp)).await?;
-        let from = from.max(self.log_start());
-        self.search(from, upto, timestamp).await
+    ) -> LocalBoxFuture<'_, Result<Option<TimestampHit>, ReadError>> {
+        Box::pin(async move {
+            let first = {
+                let state = self.inner.state.borrow();
+                state
+                    .segments
+                    .iter()
+                    .find(|s| s.max_timestamp >= timestamp)
+                    .map(|s| s.base)
+            };
+            let Some(base) = first else { return Ok(None) };
+            let from = Box::pin(self.offset_before_timestamp(base, timestamp)).await?;
+            let from = from.max(self.log_start());
+            self.search(from, upto, timestamp).await
+        })
     }
 
     /// The first record with the largest timestamp, below `upto`.
     ///
     /// # Errors
     /// Those of [`Log::read`].
-    pub async fn max_timestamp(&self, upto: i64) -> Result<Option<TimestampHit>, ReadError> {
-        let mut bounds: Vec<(i64, i64)> = {
-            let state = self.inner.state.borrow();
-            state
-                .segments
-                .iter()
-                .map(|s| (s.max_timestamp, s.base))
-                .collect()
-        };
-        // The newest first; among equals the earliest. A segment's bound holds for batches that
-        // may not be read yet: then what is found is less, and the others are looked at too.
-        bounds.sort_unstable_by_key(|(time, base)| (std::cmp::Reverse(*time), *base));
-        let mut best: Option<TimestampHit> = None;
-        for (bound, base) in bounds {
-            if bound < 0 || best.is_some_and(|best| best.timestamp > bound) {
-                break;
-            }
-            // As old as what was found in a later segment, whose bound was not reached.
-            if best.is_some_and(|best| best.timestamp == bound && best.offset < base) {
-                continue;
-            }
-            let from = Box::pin(self.offset_before_timestamp(base, bound)).await?;
-            let found = self.search(from.max(self.log_start()), upto, bound).await?;
-            let found = match found {
-                Some(hit) => Some(hit),
-                None => self.largest(base.max(self.log_start()), upto).await?,
+    pub fn max_timestamp(
+        &self,
+        upto: i64,
+    ) -> LocalBoxFuture<'_, Result<Option<TimestampHit>, ReadError>> {
+        Box::pin(async move {
+            let mut bounds: Vec<(i64, i64)> = {
+                let state = self.inner.state.borrow();
+                state
+                    .segments
+                    .iter()
+                    .map(|s| (s.max_timestamp, s.base))
+                    .collect()
             };
-            let order = |hit: TimestampHit| (hit.timestamp, std::cmp::Reverse(hit.offset));
-            if found.is_some_and(|found| best.is_none_or(|best| order(best) < order(found))) {
-                best = found;
+            // The newest first; among equals the earliest. A segment's bound holds for batches that
+            // may not be read yet: then what is found is less, and the others are looked at too.
+            bounds.sort_unstable_by_key(|(time, base)| (std::cmp::Reverse(*time), *base));
+            let mut best: Option<TimestampHit> = None;
+            for (bound, base) in bounds {
+                if bound < 0 || best.is_some_and(|best| best.timestamp > bound) {
+                    break;
+                }
+                // As old as what was found in a later segment, whose bound was not reached.
+                if best.is_some_and(|best| best.timestamp == bound && best.offset < base) {
+                    continue;
+                }
+                let from = Box::pin(self.offset_before_timestamp(base, bound)).await?;
+                let found = self.search(from.max(self.log_start()), upto, bound).await?;
+                let found = match found {
+                    Some(hit) => Some(hit),
+                    None => self.largest(base.max(self.log_start()), upto).await?,
+                };
+                let order = |hit: TimestampHit| (hit.timestamp, std::cmp::Reverse(hit.offset));
+                if found.is_some_and(|found| best.is_none_or(|best| order(best) < order(found))) {
+                    best = found;
+                }
             }
-        }
-        Ok(best)
+            Ok(best)
+        })
     }
 
     /// Walks batches from `from` on until a record is old enough.

@@ -4,7 +4,6 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use futures_util::StreamExt;
 use tailwater_shards::dir;
 
 use super::{clear, needs};
