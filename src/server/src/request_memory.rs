@@ -90,14 +90,18 @@ impl RequestMemory {
         Charge::new(pool, permit, holding)
     }
 
-    /// Memory for what is read ahead of frames, while half of the large frames' is free. Never
-    /// waits: whoever holds some could otherwise wait for others who do.
-    pub(crate) fn try_charge_ahead(&self, bytes: usize, holding: &Rc<Holding>) -> Option<Charge> {
+    /// Whether so many bytes may be read ahead of frames: while half of the large frames' memory is free, and
+    /// no frame waits for it.
+    pub(crate) fn has_room_ahead(&self, bytes: usize) -> bool {
         let large = Pool::Large as usize;
-        if self.budget.free(large) < self.budget.total(large) / 2 {
-            return None;
-        }
-        let permit = self.budget.try_take(large, bytes as u64)?;
+        let least = (self.budget.total(large) / 2).max(bytes as u64);
+        self.budget.free(large) >= least && self.budget.waiters(large) == 0
+    }
+
+    /// Memory for what was read ahead; there is some right after [`Self::has_room_ahead`]. Never waits: whoever
+    /// holds some could otherwise wait for others who do.
+    pub(crate) fn try_charge_ahead(&self, bytes: usize, holding: &Rc<Holding>) -> Option<Charge> {
+        let permit = self.budget.try_take(Pool::Large as usize, bytes as u64)?;
         Some(Charge::new(Pool::Large, permit, holding))
     }
 
@@ -150,13 +154,6 @@ impl Charge {
     /// Bytes that are charged.
     pub(crate) fn bytes(&self) -> u64 {
         self.permit.count()
-    }
-
-    /// Gives back all but so many.
-    pub(crate) fn shrink_to(&mut self, bytes: u64) {
-        let before = self.bytes();
-        self.permit.shrink_to(bytes);
-        self.holding.gives_back(self.pool, before - self.bytes());
     }
 }
 

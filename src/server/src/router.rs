@@ -198,7 +198,7 @@ impl Service for Router {
                 Either::Right(beginning) => beginning.await,
             },
             // Boxed, so that a connection's own future stays small.
-            _ => Begun::Ready(Box::pin(self.answer(request, stages)).await),
+            _ => Begun::Ready(Box::new(Box::pin(self.answer(request, stages)).await)),
         }
     }
 }

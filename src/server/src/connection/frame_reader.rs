@@ -251,10 +251,9 @@ impl<R: ByteSource> FrameReader<R> {
             ..
         } = self;
         let count = poll_fn(|cx| {
-            let mut charge = memory.try_charge_ahead(READ_STEP_BYTES, &control.holding);
-            let step = match charge {
-                Some(_) => READ_STEP_BYTES,
-                None => READ_STEP_UNCHARGED_BYTES,
+            let step = match memory.has_room_ahead(READ_STEP_BYTES) {
+                true => READ_STEP_BYTES,
+                false => READ_STEP_UNCHARGED_BYTES,
             };
             let mut scratch = scratch.borrow_mut();
             let (into, _) = scratch.split_at_mut(step);
@@ -269,10 +268,10 @@ impl<R: ByteSource> FrameReader<R> {
                 }
                 ahead.reserve_exact(came.len());
                 ahead.extend_from_slice(came);
-                if let Some(charge) = &mut charge {
-                    charge.shrink_to(came.len() as u64);
-                }
-                *ahead_charge = charge.filter(|_| came.len() > READ_STEP_UNCHARGED_BYTES);
+                *ahead_charge = match came.len() > READ_STEP_UNCHARGED_BYTES {
+                    true => memory.try_charge_ahead(came.len(), &control.holding),
+                    false => None,
+                };
             }
             if polled.is_pending() && !ahead.is_empty() {
                 // A part of a length has come.

@@ -37,13 +37,9 @@ pub(crate) struct Reply {
 }
 
 /// A request that has begun: its reply, or what waits for it.
-#[allow(
-    clippy::large_enum_variant,
-    reason = "few are in flight, and a box for each reply would cost more than the room"
-)]
 pub(crate) enum Begun {
-    /// Answered already.
-    Ready(Reply),
+    /// Answered already. In a box, so that a produce moves two words and not the room for a reply.
+    Ready(Box<Reply>),
     /// Waits to be durable.
     Waiting(LocalBoxFuture<'static, Reply>),
 }
@@ -109,22 +105,20 @@ impl InFlight {
                 break;
             };
             if let Begun::Waiting(future) = &mut oldest.begun {
-                match future.as_mut().poll(cx) {
-                    Poll::Ready(reply) => oldest.begun = Begun::Ready(reply),
-                    Poll::Pending => break,
-                }
+                let Poll::Ready(reply) = future.as_mut().poll(cx) else {
+                    break;
+                };
+                out.push(reply);
             }
-            let Some(Entry {
+            self.writing += 1;
+            self.writing_bytes += oldest.bytes;
+            if let Some(Entry {
                 begun: Begun::Ready(reply),
-                bytes,
                 ..
             }) = self.waiting.pop_front()
-            else {
-                unreachable!("the oldest has just been found ready");
-            };
-            self.writing += 1;
-            self.writing_bytes += bytes;
-            out.push(reply);
+            {
+                out.push(*reply);
+            }
         }
         if out.is_empty() {
             Poll::Pending

@@ -46,7 +46,7 @@ fn a_reply_waits_for_all_before_it() {
     let mut in_flight = InFlight::default();
     in_flight.push(waiting(1, &first), 10);
     in_flight.push(waiting(2, &second), 10);
-    in_flight.push(Begun::Ready(reply(3)), 10);
+    in_flight.push(Begun::Ready(Box::new(reply(3))), 10);
     second.set(true);
     assert!(ready(&mut in_flight).is_empty());
     first.set(true);
@@ -59,7 +59,7 @@ fn a_reply_waits_for_all_before_it() {
 fn only_overlapping_requests_begin_while_others_are_in_flight() {
     let mut in_flight = InFlight::default();
     assert!(in_flight.admits(false, 10));
-    in_flight.push(Begun::Ready(reply(1)), 10);
+    in_flight.push(Begun::Ready(Box::new(reply(1))), 10);
     assert!(in_flight.admits(true, 10));
     assert!(!in_flight.admits(false, 10));
     // A reply that has been taken is not answered before it has left.

@@ -121,7 +121,7 @@ pub(crate) async fn serve<S: Service>(
             return Poll::Ready(Ending::Closed);
         }
         link.control.holding.look(stood_in_line());
-        // Nobody knows what it was woken for.
+        // The waker does not say which part it is for.
         link.news.for_all();
         // When the first round had ended: nearly always there is no more than that one and a short one.
         let mut began = None;
@@ -386,7 +386,7 @@ async fn write(link: &Rc<Link>) -> Ending {
         let sent = link.transport.given();
         link.control.answered(replies.len(), sent, at);
         let mut closes = false;
-        for mut reply in replies.drain(..) {
+        for reply in &mut replies {
             reply.stages.replied(at);
             if let Some(whose) = reply.whose.take() {
                 whose.tell(&reply.stages);
@@ -394,6 +394,7 @@ async fn write(link: &Rc<Link>) -> Ending {
             closes |= reply.then_close;
             tracing::trace!(stages = ?reply.stages, "answered");
         }
+        replies.clear();
         if closes {
             return Ending::FailedUnanswered;
         }

@@ -102,9 +102,9 @@ impl Service for Scripted {
             b'F' => {
                 Rc::clone(&script).until_released(id).await;
                 script.note("fetched", id);
-                Begun::Ready(reply)
+                Begun::Ready(Box::new(reply))
             }
-            _ => Begun::Ready(reply),
+            _ => Begun::Ready(Box::new(reply)),
         }
     }
 }
