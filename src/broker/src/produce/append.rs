@@ -156,6 +156,8 @@ async fn append_later(broker: Rc<Inner>, request: AppendRequest, taken_ns: u64) 
     }
 }
 
+/// Never inlined: profiles count requests by the calls of this function.
+#[inline(never)]
 fn append_now(broker: &Rc<Inner>, request: AppendRequest, taken_ns: u64) -> Appended {
     let AppendRequest {
         acks,
