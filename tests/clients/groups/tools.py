@@ -17,7 +17,7 @@ try:
     started.append(brokers.start_kafka(work))
     for each in started:
         brokers.wait_port(*each)
-    java = ["java", "-Xmx256m", "-cp", f"{classes}:{brokers.jars()}", "GroupTools"]
+    java = ["java", "-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp", f"{classes}:{brokers.jars()}", "GroupTools"]
     status = subprocess.run([*java, *(address for _, address in started)], check=False).returncode
 finally:
     for process, _ in started:

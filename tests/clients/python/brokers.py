@@ -19,6 +19,8 @@ JVM = (
     "-Xmx1G -Xms1G -server -XX:+UseG1GC -XX:MaxGCPauseMillis=20 -XX:InitiatingHeapOccupancyPercent=35 "
     "-XX:+ExplicitGCInvokesConcurrent -XX:MaxInlineLevel=15 -Djava.awt.headless=true"
 ).split()
+# CI measures nothing, and the optimising compiler takes more time there than it saves.
+JVM += ["-XX:TieredStopAtLevel=1"] if os.environ.get("CI") else []
 
 
 def free_port():
