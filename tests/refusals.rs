@@ -226,7 +226,7 @@ fn a_start_that_waits_for_the_process_before_says_so() {
     let lock = fs::File::open(lived.data.join("lock")).expect("a lock file");
     lock.lock().expect("locked");
     let holder = std::thread::spawn(move || {
-        std::thread::park_timeout(std::time::Duration::from_millis(1_500));
+        std::thread::park_timeout(std::time::Duration::from_millis(3_000));
         drop(lock);
     });
     let broker = lived.options().start();

@@ -4,7 +4,9 @@
   brokers.py DIR [KEY=VALUE...]   a real Kafka; prints its address and process id once it answers,
                                   and ends it when standard input ends
 """
+import contextlib
 import os
+import random
 import socket
 import subprocess
 import sys
@@ -23,10 +25,16 @@ JVM = (
 JVM += ["-XX:TieredStopAtLevel=1"] if os.environ.get("CI") else []
 
 
+# Below those that the kernel gives to connections, which could take one before its broker does.
+PORTS = iter(random.sample(range(10_000, 32_768), 2_000))
+
+
 def free_port():
-    with socket.socket() as s:
-        s.bind(("127.0.0.1", 0))
-        return s.getsockname()[1]
+    for port in PORTS:
+        with socket.socket() as s, contextlib.suppress(OSError):
+            s.bind(("127.0.0.1", port))
+            return port
+    raise SystemExit("no port is free")
 
 
 def jars():

@@ -73,6 +73,9 @@ class Source(Cli):
     def create(self, new):
         self.admin.create_topics([new])[new.topic].result(60)
         wait_until(f"{new.topic} is there", lambda: self.partitions(new.topic))
+        for node in set(self.processes) - {CONTROLLER}:
+            listed = lambda at=self.at[node]: self.start("topics", "list", "-b", at).communicate()[0].split()
+            wait_until(f"broker {node} knows {new.topic}", lambda listed=listed: new.topic.encode() in listed())
 
     def segments(self, topic, index):
         """The leader's."""
