@@ -103,10 +103,10 @@ pub(crate) fn run(load: &Load) -> anyhow::Result<Outcome> {
             })
             .collect()
     });
-    outcome.stops = stops?;
     for ended in ended {
         outcome.merge(&ended?);
     }
+    outcome.stops = stops?;
     let tails = load.readers.iter().filter(|plan| plan.reads == Reads::Tail);
     outcome.give_up_reading(tails.count() as u64, window, clock::now_ns());
     Ok(outcome)

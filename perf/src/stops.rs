@@ -17,6 +17,8 @@ use crate::times::Times;
 const TICK_NS: u64 = 4_000_000;
 /// A watcher that is less late may have waited for its turn on a busy core.
 const LATE_NS: u64 = 4_000_000;
+/// The host lets all cores go on together: watchers that wake further apart were held up by something else.
+const APART_NS: u64 = 1_000_000;
 
 /// From when to when all cores stood still, in order.
 #[derive(Clone, Debug, PartialEq)]
@@ -42,7 +44,9 @@ impl Stops {
     fn common(of_cores: Vec<Vec<Range<u64>>>) -> Self {
         let both = |ours: Vec<Range<u64>>, theirs: Vec<Range<u64>>| {
             let cut = |own: &Range<u64>| {
-                let other = overlap(&theirs, own)?;
+                let other =
+                    theirs.get(theirs.partition_point(|other| other.end + APART_NS < own.end));
+                let other = other.filter(|other| other.end <= own.end + APART_NS)?;
                 Some(own.start.max(other.start)..own.end.min(other.end))
             };
             ours.iter().filter_map(cut).collect()
@@ -132,7 +136,7 @@ mod tests {
     #[test]
     fn one_late_core_is_no_stop_and_what_it_holds_up_stays_in_the_tail() {
         let one = spans(&[(85, 100), (130, 160), (188, 200), (285, 300), (385, 400)]);
-        let other = spans(&[(87, 100), (186, 200), (285, 300), (385, 400)]);
+        let other = spans(&[(87, 100), (140, 150), (186, 200), (285, 300), (385, 400)]);
         let stops = Stops::common(vec![one, other]);
         let told = "the host stopped all cores 4 times, for 55 ms or more, at a beat of 100 ms";
         assert_eq!(stops.to_string(), told);

@@ -6,8 +6,11 @@
 //! | the turn to make a large answer | [`LargeReplies`](crate::large_replies::LargeReplies) | the answer's bytes are held |
 //! | its answer's bytes | [`ReplyMemory`](tailwater_broker::fetch::ReplyMemory) | the socket has taken them |
 //!
-//! Invariant: they are taken in this order, and a request that holds one waits for none above it. So those who
-//! hold can always finish, or be closed (`pressure`). A request gives up by being dropped, wherever it is.
+//! Invariant: they are taken in this order, and a request that holds one waits for none above it. So a request that
+//! holds one can always finish, or be closed (`pressure`). A request gives up by being dropped, wherever it is.
+//!
+//! Credits of the mesh are not here: a credit belongs to one message, and lasts until the other shard has
+//! replied, though the request may have been dropped. The same goes for the broker's bounds on such messages.
 
 use tailwater_broker::fetch::HeldReply;
 use tailwater_shards::sync::Permit;

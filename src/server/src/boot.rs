@@ -95,7 +95,7 @@ pub(crate) async fn recover(program: &Program) -> Result<Recovery, StartError> {
 
 /// What storage is told.
 pub(crate) fn storage_config(config: &ServerConfig, settings: &BrokerSettings) -> StorageConfig {
-    let memory = MemoryPlan::of(config).caches;
+    let memory = MemoryPlan::of(config).caches_bytes;
     let defaults = StorageConfig::new(&config.data_dir);
     StorageConfig {
         wal_dir: config.wal_dir.clone(),
@@ -164,6 +164,6 @@ pub(crate) async fn start(
     };
     let broker = Broker::start(seed.broker, storage.clone(), mesh, &config)
         .map_err(|error| StartError::Storage(error.to_string()))?;
-    broker.bound_coordinators(MemoryPlan::of(&program.config).coordinators);
+    broker.bound_coordinators(MemoryPlan::of(&program.config).coordinators_bytes);
     Ok(Booted { broker, storage })
 }

@@ -211,7 +211,7 @@ impl ServerConfig {
     /// The largest frame that is let in: as configured, or what a shard's request memory has for
     /// large frames.
     pub(crate) fn request_bytes_max(&self) -> usize {
-        let held = large_frames_bytes(MemoryPlan::of(self).requests);
+        let held = large_frames_bytes(MemoryPlan::of(self).requests_bytes);
         let held = usize::try_from(held).unwrap_or(usize::MAX);
         self.limits.request_bytes_max.min(held)
     }

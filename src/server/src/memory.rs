@@ -12,15 +12,15 @@ const MIB: u64 = 1 << 20;
 pub struct MemoryPlan {
     shards: u64,
     /// Tail cache, read cache and staging ring.
-    pub(crate) caches: u64,
-    /// The part of `caches` that groups and transactions may borrow.
-    pub(crate) coordinators: u64,
+    pub(crate) caches_bytes: u64,
+    /// The part of `caches_bytes` that groups and transactions may borrow.
+    pub(crate) coordinators_bytes: u64,
     /// Frames, until they are answered. One ordinary request always fits.
-    pub(crate) requests: u64,
+    pub(crate) requests_bytes: u64,
     /// Fetch sessions, and large replies until they have left. Two ordinary fetches always fit.
-    pub(crate) replies: u64,
+    pub(crate) replies_bytes: u64,
     /// What a shadow asks its source for at a time.
-    pub(crate) shadow: u64,
+    pub(crate) shadow_bytes: u64,
 }
 
 impl MemoryPlan {
@@ -30,18 +30,23 @@ impl MemoryPlan {
         let shadow = config.shadow.as_ref().map_or(0, |_| each / 16);
         Self {
             shards,
-            caches: each / 2 - shadow,
-            coordinators: (each / 8).max(MIB),
-            requests: (each / 4).max(4 * MIB),
-            replies: (each / 4).max(4 * MIB),
-            shadow,
+            caches_bytes: each / 2 - shadow,
+            coordinators_bytes: (each / 8).max(MIB),
+            requests_bytes: (each / 4).max(4 * MIB),
+            replies_bytes: (each / 4).max(4 * MIB),
+            shadow_bytes: shadow,
         }
     }
 }
 
 impl fmt::Display for MemoryPlan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let parts = [self.caches, self.requests, self.replies, self.shadow];
+        let parts = [
+            self.caches_bytes,
+            self.requests_bytes,
+            self.replies_bytes,
+            self.shadow_bytes,
+        ];
         let [caches, requests, replies, shadow] =
             parts.map(|each| (each * self.shards + MIB / 2) / MIB);
         let sum = caches + requests + replies + shadow;

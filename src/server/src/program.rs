@@ -118,7 +118,7 @@ impl Program {
         let entrances = entrances.map_err(StartError::Config)?;
         let (sender, receiver) = sync_channel(1);
         let audit = config.security.audit_log.as_deref().map(AuditSink::parse);
-        let fetched_bytes = MemoryPlan::of(&config).shadow;
+        let fetched_bytes = MemoryPlan::of(&config).shadow_bytes;
         let program = Self {
             shadow: config
                 .shadow

@@ -124,7 +124,7 @@ impl Shard {
         limits: ConnectionLimits,
     ) -> Rc<Self> {
         let memory = MemoryPlan::of(&program.config);
-        let replies = broker.bound_replies(memory.replies);
+        let replies = broker.bound_replies(memory.replies_bytes);
         Rc::new(Self {
             broker,
             identity: door.identity,
@@ -134,7 +134,7 @@ impl Shard {
             registry: Rc::new(Registry::default()),
             large_replies: Rc::new(LargeReplies::new(replies.clone())),
             replies,
-            request_memory: RequestMemory::new(memory.requests),
+            request_memory: RequestMemory::new(memory.requests_bytes),
             scratch: connection::scratch(),
             limits,
         })

@@ -92,7 +92,8 @@ impl Session {
 }
 
 fn topic(asks: &[&Ask], version: i16, bytes_max: i32) -> FetchTopic {
-    let tells_history = version >= DIVERGENCE_FROM && !planted::is(Planted::DivergenceIgnored);
+    let tells_history = version >= DIVERGENCE_FROM;
+    let tells_history = planted::twist(Planted::DivergenceIgnored, tells_history, |_| false);
     let partition = |Ask { follower, position }: &Ask| {
         FetchPartition::default()
             .with_partition(follower.index())

@@ -314,10 +314,8 @@ impl SnapshotWriter {
             if planted::is(Planted::SnapshotSkipsRecords) {
                 self.from = upto;
             }
-            if let Some(last) = upto.checked_sub(1)
-                && let Some(ticket) = self.log.ticket_of(last)
-                && !planted::is(Planted::SnapshotAheadOfLog)
-            {
+            let ticket = self.log.ticket_of(upto - 1);
+            if let Some(ticket) = planted::twist(Planted::SnapshotAheadOfLog, ticket, |_| None) {
                 self.shared.wal.durable(ticket).await?;
             }
             let tp = self.log.topic_partition();

@@ -70,11 +70,12 @@ pub(super) async fn find(
     loop {
         let plan = Plan::new(&memory, terms, needs.take(), lags()).await;
         let verdict = match look(broker, interest, terms, plan.bytes_max, watch, plan.takes).await {
+            // Even the first batch is too large to do without memory, or lies on the disk.
             None => Verdict::Reserve(memory.reservation(terms.bytes_max)),
             Some(found) => {
                 looked.update(found);
                 let may_wait = interest.borrow().len() > 0 && !broker.is_stopping();
-                judge(&looked, terms, plan.room(&memory), may_wait)
+                judge(&looked, terms, plan.record_bytes_max(&memory), may_wait)
             }
         };
         match verdict {
@@ -86,6 +87,7 @@ pub(super) async fn find(
             Verdict::Wait(_) if !watch => watch = true,
             Verdict::Wait(bytes) => {
                 settle(interest, &looked);
+                // Before it parks, not after.
                 looked.forget_records();
                 drop(plan);
                 park(broker, interest, terms, bytes).await;
@@ -104,19 +106,19 @@ impl Plan {
             true => Some(memory.reserve(wanted, lags).await),
             false => memory.try_reserve(wanted, lags),
         };
-        let (takes, room) = match &held {
+        let (takes, record_bytes_max) = match &held {
             Some(held) => (Takes::All, held.record_bytes()),
             None => (Takes::Little, FETCH_BYTES_FREE),
         };
         Self {
             takes,
-            bytes_max: terms.bytes_max.min(room),
+            bytes_max: terms.bytes_max.min(record_bytes_max),
             held,
         }
     }
 
     /// The bytes of records beyond which more has to be reserved. Only a first batch can pass them.
-    fn room(&self, memory: &ReplyMemory) -> usize {
+    fn record_bytes_max(&self, memory: &ReplyMemory) -> usize {
         let part = self.held.as_ref().filter(|held| !memory.is_all(held));
         part.map_or(usize::MAX, HeldReply::record_bytes)
     }
@@ -134,9 +136,9 @@ impl Plan {
     }
 }
 
-fn judge(looked: &Looked, terms: &Terms, room: usize, may_wait: bool) -> Verdict {
+fn judge(looked: &Looked, terms: &Terms, record_bytes_max: usize, may_wait: bool) -> Verdict {
     let bytes = looked.bytes();
-    if bytes > room {
+    if bytes > record_bytes_max {
         return Verdict::Reserve((bytes + SLACK_BYTES) as u64);
     }
     let missing = terms.bytes_min.saturating_sub(bytes as u64);
@@ -150,7 +152,7 @@ fn judge(looked: &Looked, terms: &Terms, room: usize, may_wait: bool) -> Verdict
     }
 }
 
-/// Those with nothing to read are not looked at again before they are marked.
+/// Partitions with nothing to read are not looked at again before they are marked.
 fn settle(interest: &RefCell<Interest>, looked: &Looked) {
     let mut interest = interest.borrow_mut();
     for (place, outcome) in looked.iter() {
@@ -175,7 +177,7 @@ async fn park(broker: &Rc<Inner>, interest: &RefCell<Interest>, terms: &Terms, n
     let stopped = broker.stopping.notified();
     futures_util::pin_mut!(marked, stopped);
     let left = terms.deadline - now();
-    // Over in either case: what there is is looked at once more.
+    // Marked or timed out, the next round reads again.
     let _ = timeout(left, select(marked, stopped)).await;
 }
 

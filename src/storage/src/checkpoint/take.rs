@@ -62,7 +62,7 @@ pub(crate) fn covers_metadata(shared: &Shared, end: u64) -> bool {
 }
 
 /// Takes a checkpoint of what has changed. With `replay_lsn`, the WAL below it is free when this
-/// returns: it has to be then, for what this may take of the ring. Otherwise replay begins where
+/// returns: the caller must free it, as this may use up the ring's reserve. Otherwise replay begins where
 /// it did, and `false` says that no checkpoint was taken because appends wait for a free file.
 pub(crate) async fn checkpoint(
     shared: &Rc<Shared>,
@@ -71,7 +71,7 @@ pub(crate) async fn checkpoint(
 ) -> Result<bool, StorageError> {
     let _one = shared.checkpoints.turn.acquire(1).await;
     let taken = shared.checkpoints.writer.borrow_mut().take();
-    // It is gone only when shutdown has cancelled a checkpoint half way: the WAL has it all.
+    // The writer is gone only when shutdown has cancelled a checkpoint half way: the WAL has it all.
     let Some(mut writer) = taken else {
         return Err(StorageError::ShuttingDown);
     };
@@ -158,7 +158,7 @@ fn bury(shared: &Shared, dropped: Vec<TopicPartition>, group: &Group, wal_end: u
     tombstones.retain(|(_, end)| has_past || *end > group.replay_lsn);
 }
 
-/// The checkpoint that was to say so was not taken: the next one has to.
+/// No checkpoint was taken: the next one has to name these logs.
 fn still_changed(shared: &Shared, changed: &[TopicPartition], dropped: Vec<TopicPartition>) {
     let logs = shared.logs.borrow();
     let known = changed.iter().filter_map(|tp| logs.get(tp));

@@ -253,7 +253,10 @@ impl Filter {
     }
 
     fn is_last_of_producer(&self, header: &BatchHeader) -> bool {
-        if !header.has_producer_id() || planted::is(Planted::LastSequenceCleaned) {
+        if planted::is(Planted::LastSequenceCleaned) {
+            return false;
+        }
+        if !header.has_producer_id() {
             return false;
         }
         match &self.last_batches {

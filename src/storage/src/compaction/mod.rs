@@ -53,7 +53,7 @@ pub(crate) struct Cleaner {
     sweeping: Semaphore,
     /// What it has of the shard's memory at the moment.
     pub(crate) bytes: Cell<usize>,
-    /// From the first log on that is compacted.
+    /// Spawned when the first log is to be compacted.
     pub(crate) task: RefCell<Option<Task<()>>>,
 }
 

@@ -58,8 +58,11 @@ impl Tenant for Inner {
         }
     }
 
-    fn carried(&self, span: &Span, place: WalPosition, lsn: u64, mem: Bytes) {
-        self.state.borrow_mut().tail.carried(span, place, lsn, mem);
+    fn carried(&self, span: &Span, position: WalPosition, lsn: u64, mem: Bytes) {
+        self.state
+            .borrow_mut()
+            .tail
+            .carried(span, position, lsn, mem);
     }
 
     fn evicted(&self, base: i64, lsn: u64) {

@@ -457,7 +457,10 @@ impl Replay {
         if timeline > known {
             self.partitions.entry(tp).or_default().lacks_truncation = true;
         }
-        timeline == known || planted::is(Planted::OldTimelineReplayed)
+        if planted::is(Planted::OldTimelineReplayed) {
+            return true;
+        }
+        timeline == known
     }
 
     /// Compares what the WAL has said, which was walked just now, with what its witness says. What

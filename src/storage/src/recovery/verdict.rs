@@ -27,7 +27,8 @@ pub(super) enum Verdict {
 }
 
 impl Verdict {
-    /// Of the commit at `lsn`. Each proof says that all commits which begin below it were durable.
+    /// Of the commit at `lsn`. All commits were durable that begin below one of the `proofs`: the LSNs that later
+    /// commits name, checkpoint or witness, and the seal.
     pub(super) fn of_commit(lsn: u64, proofs: [u64; 3]) -> Self {
         match proofs.iter().any(|durable| *durable > lsn) {
             true => Self::Damaged,

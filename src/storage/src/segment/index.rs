@@ -201,7 +201,7 @@ impl MemIndex {
             .split_at_checked(count.checked_mul(ENTRY_BYTES)?)?;
         let sums = rest.get(..chunks.checked_mul(4)?)?;
         let holds = crc(entries) == sum && (chunks == 0 || crc(sums) == sum_of_sums);
-        if !holds && !planted::is(Planted::DamagedIndexTrusted) {
+        if !planted::twist(Planted::DamagedIndexTrusted, holds, |_| true) {
             return None;
         }
         let mut r = Reader(entries);

@@ -217,7 +217,10 @@ impl WalFile {
 
     /// Whether commits may go as far as this position.
     pub(crate) fn is_filled_upto(&self, position: u64) -> bool {
-        position <= self.filled.get() || planted::is(Planted::WalFilledOver)
+        if planted::is(Planted::WalFilledOver) {
+            return true;
+        }
+        position <= self.filled.get()
     }
 
     /// Fills the next piece that [`Fill::Begun`] has left, while commits are at `position`. `None`: there is

@@ -242,8 +242,8 @@ impl EntryHeader {
         let begin = usize::try_from(self.body_offset).ok()?;
         let len = usize::try_from(self.body_len).ok()?;
         let body = commit.get(begin..begin.checked_add(len)?)?;
-        let sound = crc(body) == self.body_crc || planted::is(Planted::TornTailAccepted);
-        sound.then_some(body)
+        let sound = crc(body) == self.body_crc;
+        planted::twist(Planted::TornTailAccepted, sound, |_| true).then_some(body)
     }
 }
 

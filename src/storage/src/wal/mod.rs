@@ -239,9 +239,8 @@ impl Wal {
             .gather
             .borrow_mut()
             .push(item, need, self.limits.commit_bytes_max);
-        if let Some(delay) = cached.filter(|delay| !delay.is_zero())
-            && !planted::is(Planted::CachedNeverFlushed)
-        {
+        let cached = planted::twist(Planted::CachedNeverFlushed, cached, |_| None);
+        if let Some(delay) = cached.filter(|delay| !delay.is_zero()) {
             let due = now() + delay;
             if self
                 .outbox

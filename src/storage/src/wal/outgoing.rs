@@ -34,9 +34,9 @@ const LINGERING_MAX: usize = 32;
 
 /// The commits that are built, and not yet written and synced.
 pub(super) struct Outbox {
-    /// Those that wait for their write, in their order; bounded as what is unwritten is.
+    /// Commits that wait for their write, in their order; bounded as what is unwritten is.
     pub(super) held: RefCell<VecDeque<Outgoing>>,
-    /// Those that a task is to write now.
+    /// Commits that a task is to write now.
     leaving: RefCell<VecDeque<Outgoing>>,
     pub(super) in_flight: Cell<usize>,
     pub(super) spacing: Spacing,

@@ -164,7 +164,7 @@ pub(crate) struct Progress {
     pub(crate) written_ticket: u64,
     pub(crate) durable_ticket: u64,
     pub(crate) durable_lsn: u64,
-    /// Where the metadata end that this process has made durable.
+    /// The end of the metadata that this process has made durable.
     pub(crate) durable_metadata_end: u64,
     /// Commits up to this id are to be synced as soon as they are written.
     pub(crate) sync_wanted: u64,

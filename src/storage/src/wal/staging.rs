@@ -125,7 +125,10 @@ impl Staging {
 
     /// Whether commits that are not written and take so many bytes fit beside each other.
     pub(crate) fn holds(&self, unwritten_bytes: u64) -> bool {
-        unwritten_bytes <= self.ring_bytes as u64 || planted::is(Planted::StagingOverwritten)
+        if planted::is(Planted::StagingOverwritten) {
+            return true;
+        }
+        unwritten_bytes <= self.ring_bytes as u64
     }
 
     /// Copies a commit there. `false` if one from `unwritten_lsn` on is in the way.

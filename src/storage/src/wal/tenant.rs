@@ -32,7 +32,7 @@ pub(crate) trait Tenant {
     fn durable_log_start(&self, offset: i64);
 
     /// A run was logged again, durably, in the commit at this LSN.
-    fn carried(&self, span: &Span, place: WalPosition, lsn: u64, mem: Bytes);
+    fn carried(&self, span: &Span, position: WalPosition, lsn: u64, mem: Bytes);
 
     /// The tail cache has dropped the commit at this LSN, which has the run that begins at `base`.
     fn evicted(&self, base: i64, lsn: u64);
