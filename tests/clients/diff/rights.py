@@ -1,11 +1,12 @@
 """Every API at every version, asked by a user who may nothing, and by one who may just enough."""
 import base64
+import contextlib
 import hashlib
 import hmac
 import secrets
 
 import compare
-from protocol import Connection
+from protocol import Closed, Connection
 from waiting import wait_until
 
 PASSWORD = secrets.token_hex(16)
@@ -76,12 +77,18 @@ class User(compare.Broker):
         self.boss.name_ids()
 
 
-def make_user(boss, name):
+def make_user(boss, address, name):
     salt = secrets.token_bytes(24)
     salted = hashlib.pbkdf2_hmac("sha256", PASSWORD.encode(), salt, 4096)
     upsertion = {"name": name, "mechanism": 1, "iterations": 4096, "salt": salt, "salted_password": salted}
     answer = boss.call(51, 0, {"deletions": [], "upsertions": [upsertion]})
     assert all(r["error_code"] == 0 for r in answer["results"]), answer
+
+    def logs_in():
+        with contextlib.suppress(AssertionError, ValueError, Closed):
+            return User(boss, address, name).call(3, 12, {"topics": []})
+
+    wait_until(f"{boss.name}: {name} can log in", logs_in)
 
 
 def entries(boss, name):
@@ -131,8 +138,8 @@ def run(bosses, addresses, verbose):
             section.set_up(boss)
     requests = list(asked([boss.advertised() for boss in bosses], bosses[0].apis))
     for name in ("nobody", "somebody"):
-        for boss in bosses:
-            make_user(boss, name)
+        for boss, address in zip(bosses, addresses):
+            make_user(boss, address, name)
         pair = [User(boss, address, name) for boss, address in zip(bosses, addresses)]
         key_before = None
         for key, version, case in requests:
@@ -149,7 +156,7 @@ def run(bosses, addresses, verbose):
 def tokens(boss, address):
     """What each version answers about a token of another user: to who may nothing, to its maker, to its owner."""
     create, describe = 13, 14
-    make_user(boss, "owner")
+    make_user(boss, address, "owner")
     give(boss, "somebody", [(USER, create), (USER, describe)])
     users = {name: User(boss, address, name) for name in ("nobody", "somebody", "owner")}
     new = {"owner_principal_type": "User", "owner_principal_name": "owner", "renewers": [], "max_lifetime_ms": -1}
@@ -171,8 +178,10 @@ def throttled(boss, address):
     change = [{"key": "request_percentage", "value": 0.01, "remove": False}]
     boss.call(49, 1, {"entries": [{"entity": entity, "ops": change}], "validate_only": False})
     user = User(boss, address, "nobody")
-    waits = (user.call(3, 12, {"topics": None})["throttle_time_ms"] for _ in range(300))
-    return any(waits)
+    # Kafka's controller answers before its broker has the quota.
+    with contextlib.suppress(TimeoutError):
+        return wait_until("it waits", lambda: any(user.call(3, 12, {"topics": None})["throttle_time_ms"] for _ in range(100)), 30)
+    return False
 
 
 def one(judge, pair, key, where, version, case, verbose):
