@@ -77,8 +77,9 @@ def set_up(ctx):
         if ctx.call(10, 3, {"key": SETTLED, "key_type": 0})["error_code"]:
             return False
         # While it loads, Kafka answers a heartbeat of anybody with 0.
-        heartbeat = {"group_id": SETTLED, "generation_id": 1, "member_id": "x"}
-        return ctx.call(12, 3, heartbeat)["error_code"] not in (0, 14, 15, 16)
+        # Fifty hashes in a row reach each coordinator.
+        beats = ({"group_id": f"d-probe-{chr(65 + i)}", "generation_id": 1, "member_id": "x"} for i in range(50))
+        return all(ctx.call(12, 3, beat)["error_code"] not in (0, 14, 15, 16) for beat in beats)
 
     wait_until(f"{ctx.name} has a coordinator", is_there)
     generation, member = synced(ctx, SETTLED)

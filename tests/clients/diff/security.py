@@ -2,6 +2,7 @@
 import hashlib
 
 from case import Case, good
+from waiting import wait_until
 
 TOPIC, CLUSTER, ANY, MATCH, LITERAL, PREFIXED = 2, 4, 1, 2, 3, 4
 READ, WRITE, ALLOW, DENY = 3, 4, 3, 2
@@ -67,6 +68,19 @@ def credentials(*upsertions, deletions=()):
     return lambda v, ctx: {"deletions": gone, "upsertions": list(upsertions)}
 
 
+def caught_up(request):
+    """Kafka's broker applies changes late, but in order: when it shows a later one, it has the earlier ones."""
+
+    def value(v, ctx):
+        boss, asked = getattr(ctx, "boss", ctx), components(("user", 0, "probe"))(1, ctx)
+        for rate in 1e9, None:
+            boss.call(49, 1, quotas(("producer_byte_rate", rate), entity=(("user", "probe"),))(1, ctx))
+            wait_until(f"{ctx.name} has caught up", lambda: bool(boss.call(48, 1, asked)["entries"]) == bool(rate))
+        return request(v, ctx)
+
+    return value
+
+
 ALTER_USERS = [
     good("one", credentials(upsertion())),
     good("both mechanisms", credentials(upsertion("dave"), upsertion("dave", 2, salted=b"x" * 64))),
@@ -80,7 +94,7 @@ ALTER_USERS = [
     Case("none", credentials()),
 ]
 DESCRIBE_USERS = [
-    good("all", lambda v, ctx: {"users": None}),
+    good("all", caught_up(lambda v, ctx: {"users": None})),
     good("one", lambda v, ctx: {"users": [{"name": "erin"}]}),
     Case("nobody", lambda v, ctx: {"users": [{"name": "nobody"}]}),
     Case("twice", lambda v, ctx: {"users": [{"name": "erin"}, {"name": "erin"}]}),
@@ -116,7 +130,7 @@ def components(*wanted, strict=False):
 
 
 DESCRIBE_QUOTAS = [
-    good("all", components()),
+    good("all", caught_up(components())),
     good("of a user", components(("user", 0, "bob"))),
     good("of all users, and nothing else", components(("user", 2, None), strict=True)),
     good("the default", components(("user", 1, None))),

@@ -464,6 +464,10 @@ def set_up(ctx):
         return found["error_code"] == 0 and ctx.call(22, 4, init_request("d-txn-reader"))["error_code"] == 0
 
     wait_until(f"{ctx.name} has a coordinator of transactions", is_there)
+    # Fifty hashes in a row reach each coordinator.
+    probes = {"transactional_ids": [f"d-probe-{chr(65 + i)}" for i in range(50)]}
+    codes = lambda: {state["error_code"] for state in ctx.call(65, 0, probes)["transaction_states"]}
+    wait_until(f"{ctx.name} has all of them", lambda: not codes() & {14, 15, 16})
     Producer(ctx, "d-txn-reader")
     topics = {TOPIC: 3, READ: 1, ENDED: 1, **{written(v): 1 for v in range(1, 14)}}
     made = [{"name": name, "num_partitions": count, "replication_factor": 1, "assignments": [], "configs": []} for name, count in topics.items()]

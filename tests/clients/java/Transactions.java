@@ -106,7 +106,9 @@ public final class Transactions {
             consumer.seekToBeginning(all);
             var ends = consumer.endOffsets(all);
             long deadline = System.nanoTime() + TimeUnit.SECONDS.toNanos(20);
-            while (all.stream().anyMatch(each -> consumer.position(each) < ends.get(each))) {
+            // EndTxn is answered before its markers are written: the ends may be older.
+            while (got.stream().anyMatch(each -> each.size() < wanted.size())
+                || all.stream().anyMatch(each -> consumer.position(each) < ends.get(each))) {
                 check(System.nanoTime() < deadline, isolation + ": nothing more after " + got);
                 consumer.poll(Duration.ofMillis(500)).forEach(one -> got.get(one.partition()).add(one.value()));
             }

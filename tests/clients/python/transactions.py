@@ -15,6 +15,7 @@ from confluent_kafka import Consumer, ConsumerGroupTopicPartitions, KafkaError, 
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from common import RUN, report
+from waiting import wait_until
 
 BOOTSTRAP = sys.argv[1]
 PARTITIONS, EACH = 3, 20
@@ -50,13 +51,15 @@ def read(topic, isolation):
 
 def compare(topic, isolation, *words):
     wanted = [value for word in words for value in values(word)]
+    # EndTxn is answered before its markers are written.
+    wait_until("all has come", lambda: min(map(len, read(topic, isolation))) >= len(wanted), 20)
     got = read(topic, isolation)
     assert got == [wanted] * PARTITIONS, f"{isolation}: {got}"
 
 
 def compare_offset(topic, offset):
     asked = [ConsumerGroupTopicPartitions(topic, [TopicPartition(topic, 0)])]
-    [committed] = admin.list_consumer_group_offsets(asked)[topic].result(20).topic_partitions
+    [committed] = admin.list_consumer_group_offsets(asked, require_stable=True)[topic].result(20).topic_partitions
     assert committed.offset == offset, f"{committed.offset} is committed, not {offset}"
 
 
