@@ -317,16 +317,6 @@ impl History {
         })
     }
 
-    /// Whether its transactions write to a write-cached topic.
-    pub fn caches_transactions(&self) -> bool {
-        self.commands().any(|command| match command {
-            Command::Create { topic, configs, .. } => {
-                *topic == transactions::TOPIC && configs.contains(&("write.caching", "true"))
-            }
-            _ => false,
-        })
-    }
-
     fn commands(&self) -> impl Iterator<Item = &Command> {
         self.steps.iter().filter_map(|step| match &step.what {
             What::Client(_, command) => Some(command),
