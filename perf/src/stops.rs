@@ -18,7 +18,7 @@ const TICK_NS: u64 = 4_000_000;
 /// A watcher that is less late may have waited for its turn on a busy core.
 const LATE_NS: u64 = 4_000_000;
 /// The host lets all cores go on together: watchers that wake further apart were held up by something else.
-const APART_NS: u64 = 1_000_000;
+const APART_NS: u64 = LATE_NS;
 
 /// From when to when all cores stood still, in order.
 #[derive(Clone, Debug, PartialEq)]
