@@ -37,6 +37,16 @@ struct Interval {
     events: Vec<u64>,
 }
 
+impl Interval {
+    fn new(began: Instant) -> Self {
+        Self {
+            began,
+            added: Vec::new(),
+            events: vec![0; EVENTS.len()],
+        }
+    }
+}
+
 /// What is told beside the requests of an interval.
 pub(crate) const EVENTS: [Counter; 2] = [Counter::LoopStalls, Counter::Compactions];
 
@@ -68,8 +78,12 @@ impl History {
     pub(crate) fn look(&self, serving: &Serving, now: Instant) {
         let mut kept = self.kept();
         let kept = &mut *kept;
-        let began = kept.intervals.back().map(|last| last.began);
-        if began.is_some_and(|began| now < began + HISTORY_INTERVAL) {
+        let Some(last) = kept.intervals.back() else {
+            // What was served before the first look belongs to the first interval.
+            kept.last_events = vec![0; EVENTS.len()];
+            return kept.intervals.push_back(Interval::new(now));
+        };
+        if now < last.began + HISTORY_INTERVAL {
             return;
         }
         let mut added = Vec::new();
@@ -105,11 +119,7 @@ impl History {
             ends.events = each.map(|(now, then)| now - then).collect();
         }
         kept.last_events = events;
-        kept.intervals.push_back(Interval {
-            began: now,
-            added: Vec::new(),
-            events: vec![0; EVENTS.len()],
-        });
+        kept.intervals.push_back(Interval::new(now));
         while kept.bytes > HISTORY_BYTES_MAX
             || kept
                 .intervals
@@ -213,6 +223,7 @@ mod tests {
             now.checked_sub(Duration::from_secs(seconds))
                 .expect("the machine is older")
         };
+        // Before the first look.
         record(1_000);
         serving.history.look(serving, ago(100));
         record(5);
@@ -221,7 +232,7 @@ mod tests {
         record(7);
         serving.history.look(serving, ago(40));
         record(2);
-        assert_eq!((produces(10), produces(50), produces(3_600)), (2, 9, 14));
+        assert_eq!((produces(10), produces(50), produces(3_600)), (2, 9, 1_014));
         serving.history.look(serving, now + HISTORY_MAX);
         let kept = serving.history.kept();
         assert_eq!((kept.bytes, kept.intervals.len()), (0, 1));
