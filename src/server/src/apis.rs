@@ -1,8 +1,7 @@
 //! The table of APIs on this floor: how requests of each are treated, and which handler each has.
 //! `tailwater_wire::api` has their keys, versions and shapes.
 //!
-//! A new API gets a row in [`Api::of`], with what its user has to be allowed to do, and a line in [`dispatch`];
-//! without them it does not compile.
+//! An API without its row, or a row without what its user has to be allowed to do, does not compile.
 
 use tailwater_security::{Operation, ResourceType};
 use tailwater_wire::{ApiKey, Request, Response};
@@ -51,244 +50,110 @@ pub(crate) enum Answer {
     Charged,
 }
 
-const fn row(begins: Begins, answer: Answer, needs: Needs) -> Api {
-    Api {
-        begins,
-        answer,
-        needs,
-    }
+/// A row: when a request begins, how large its answer may be, what its user needs, and its handler.
+macro_rules! api_table {
+    (
+        by the router { $($own:ident: $own_begins:ident, $own_answer:ident, $own_needs:tt;)* }
+        by a handler { $($name:ident: $begins:ident, $answer:ident, $needs:tt => $file:ident::$handler:ident$(.$wait:tt)?;)* }
+    ) => {
+        impl Api {
+            /// The API's row.
+            pub(crate) const fn of(api: ApiKey) -> Api {
+                match api {
+                    $(ApiKey::$own => api_table!($own_begins, $own_answer, $own_needs),)*
+                    $(ApiKey::$name => api_table!($begins, $answer, $needs),)*
+                }
+            }
+        }
+
+        /// Has the API's handler answer.
+        pub(crate) async fn dispatch(shard: &Shard, context: &RequestContext, body: Request) -> Response {
+            match body {
+                $(Request::$name(body) => handlers::$file::$handler(shard, context, body)$(.$wait)?,)*
+                $(Request::$own(_))|* | Request::UnsupportedApiVersions => unreachable!("the router answers these"),
+            }
+        }
+    };
+    ($begins:ident, $answer:ident, [$($operation:ident $resource:ident),*]) => {
+        Api {
+            begins: Begins::$begins,
+            answer: Answer::$answer,
+            needs: &[$((Operation::$operation, ResourceType::$resource)),*],
+        }
+    };
 }
 
-impl Api {
-    /// The API's row.
-    pub(crate) const fn of(api: ApiKey) -> Api {
-        use Answer::{Charged, FromImage, FromMembers, FromOthers, Small};
-        use Begins::{Alone, AloneAndParks, Overlapping};
-        use Operation::{
-            Alter, AlterConfigs, ClusterAction, Create, CreateTokens, Delete, Describe,
-            DescribeConfigs, DescribeTokens, IdempotentWrite, Read, Write,
-        };
-        use ResourceType::{Cluster, DelegationToken, Group, Topic, TransactionalId, User};
-        match api {
-            ApiKey::Produce => row(
-                Overlapping,
-                Small,
-                &[(Write, Topic), (Write, TransactionalId)],
-            ),
-            ApiKey::Fetch => row(AloneAndParks, Charged, &[(Read, Topic)]),
-            ApiKey::ListOffsets => row(Alone, Small, &[(Describe, Topic)]),
-            // One that creates topics is `FromOthers`.
-            ApiKey::Metadata => {
-                let creates = &[
-                    (Describe, Topic),
-                    (Create, Topic),
-                    (Create, Cluster),
-                    (Describe, Cluster),
-                ];
-                row(Alone, FromImage, creates)
-            }
-            ApiKey::OffsetCommit => row(Alone, Small, &[(Read, Group), (Read, Topic)]),
-            // As many groups, members and offsets as the coordinators hold.
-            ApiKey::OffsetFetch => row(Alone, FromOthers, &[(Describe, Group), (Describe, Topic)]),
-            ApiKey::FindCoordinator => row(
-                Alone,
-                Small,
-                &[(Describe, Group), (Describe, TransactionalId)],
-            ),
-            ApiKey::JoinGroup | ApiKey::SyncGroup => {
-                row(AloneAndParks, FromMembers, &[(Read, Group)])
-            }
-            ApiKey::Heartbeat | ApiKey::LeaveGroup => row(Alone, Small, &[(Read, Group)]),
-            ApiKey::DescribeGroups => row(Alone, FromOthers, &[(Describe, Group)]),
-            ApiKey::ListGroups => row(Alone, FromOthers, &[(Describe, Group), (Describe, Cluster)]),
-            // What comes before a login, or is one.
-            ApiKey::ApiVersions | ApiKey::SaslHandshake | ApiKey::SaslAuthenticate => {
-                row(Alone, Small, &[])
-            }
-            // Its answer has all configurations of each topic.
-            ApiKey::CreateTopics => {
-                let creates = &[(Create, Cluster), (Create, Topic), (DescribeConfigs, Topic)];
-                row(Alone, FromOthers, creates)
-            }
-            ApiKey::DeleteTopics => row(
-                Alone,
-                Small,
-                &[(Delete, Cluster), (Delete, Topic), (Describe, Topic)],
-            ),
-            ApiKey::DeleteRecords => row(Alone, Small, &[(Delete, Topic)]),
-            ApiKey::OffsetForLeaderEpoch => {
-                row(Alone, Small, &[(ClusterAction, Cluster), (Describe, Topic)])
-            }
-            // They may wait until the last transaction has ended everywhere.
-            ApiKey::InitProducerId => {
-                let writes = &[
-                    (Write, TransactionalId),
-                    (IdempotentWrite, Cluster),
-                    (Write, Topic),
-                ];
-                row(AloneAndParks, Small, writes)
-            }
-            ApiKey::AddPartitionsToTxn => {
-                let writes = &[
-                    (Write, TransactionalId),
-                    (Write, Topic),
-                    (ClusterAction, Cluster),
-                ];
-                row(AloneAndParks, Small, writes)
-            }
-            ApiKey::AddOffsetsToTxn => row(
-                AloneAndParks,
-                Small,
-                &[(Write, TransactionalId), (Read, Group)],
-            ),
-            ApiKey::EndTxn => row(AloneAndParks, Small, &[(Write, TransactionalId)]),
-            ApiKey::TxnOffsetCommit => {
-                let commits = &[(Write, TransactionalId), (Read, Group), (Read, Topic)];
-                row(AloneAndParks, Small, commits)
-            }
-            ApiKey::WriteTxnMarkers => {
-                row(Alone, Small, &[(Alter, Cluster), (ClusterAction, Cluster)])
-            }
-            // As many producers, partitions and ids as there are.
-            ApiKey::DescribeProducers => row(Alone, FromOthers, &[(Read, Topic)]),
-            ApiKey::DescribeTransactions => row(
-                Alone,
-                FromOthers,
-                &[(Describe, TransactionalId), (Describe, Topic)],
-            ),
-            ApiKey::ListTransactions => row(Alone, FromOthers, &[(Describe, TransactionalId)]),
-            ApiKey::DescribeConfigs => row(
-                Alone,
-                FromImage,
-                &[(DescribeConfigs, Topic), (DescribeConfigs, Cluster)],
-            ),
-            ApiKey::AlterConfigs | ApiKey::IncrementalAlterConfigs => row(
-                Alone,
-                Small,
-                &[(AlterConfigs, Topic), (AlterConfigs, Cluster)],
-            ),
-            ApiKey::DescribeLogDirs => row(Alone, FromOthers, &[(Describe, Cluster)]),
-            ApiKey::CreatePartitions => row(Alone, Small, &[(Alter, Topic)]),
-            ApiKey::DeleteGroups => row(Alone, Small, &[(Delete, Group)]),
-            ApiKey::OffsetDelete => row(Alone, Small, &[(Delete, Group), (Read, Topic)]),
-            ApiKey::DescribeCluster => row(Alone, Small, &[(Describe, Cluster)]),
-            ApiKey::ConsumerGroupHeartbeat => {
-                row(Alone, Small, &[(Read, Group), (Describe, Topic)])
-            }
-            ApiKey::ConsumerGroupDescribe => {
-                row(Alone, FromOthers, &[(Describe, Group), (Describe, Topic)])
-            }
-            ApiKey::DescribeTopicPartitions => row(Alone, FromImage, &[(Describe, Topic)]),
-            // As many as there are.
-            ApiKey::DescribeAcls => row(Alone, FromImage, &[(Describe, Cluster)]),
-            ApiKey::CreateAcls => row(Alone, Small, &[(Alter, Cluster)]),
-            ApiKey::DeleteAcls => row(Alone, FromImage, &[(Alter, Cluster)]),
-            ApiKey::DescribeClientQuotas => row(Alone, FromImage, &[(DescribeConfigs, Cluster)]),
-            ApiKey::AlterClientQuotas => row(Alone, Small, &[(AlterConfigs, Cluster)]),
-            ApiKey::DescribeUserScramCredentials => row(Alone, FromImage, &[(Describe, Cluster)]),
-            ApiKey::AlterUserScramCredentials => row(Alone, Small, &[(Alter, Cluster)]),
-            ApiKey::CreateDelegationToken => row(Alone, Small, &[(CreateTokens, User)]),
-            ApiKey::RenewDelegationToken | ApiKey::ExpireDelegationToken => row(Alone, Small, &[]),
-            ApiKey::DescribeDelegationToken => row(
-                Alone,
-                FromImage,
-                &[(Describe, DelegationToken), (DescribeTokens, User)],
-            ),
-        }
+api_table! {
+    // A produce overlaps others, a fetch holds memory until its reply is sent, and a login may end the connection.
+    by the router {
+        Produce: Overlapping, Small, [Write Topic, Write TransactionalId];
+        Fetch: AloneAndParks, Charged, [Read Topic];
+        SaslHandshake: Alone, Small, [];
+        SaslAuthenticate: Alone, Small, [];
     }
-}
-
-/// Has the API's handler answer. Produce, Fetch and logins have ways of their own: the first overlaps, the second
-/// holds memory until its reply is sent, and the last may end the connection.
-pub(crate) async fn dispatch(shard: &Shard, context: &RequestContext, body: Request) -> Response {
-    match body {
-        Request::ListOffsets(r) => handlers::list_offsets::handle(shard, context, r).await,
-        Request::Metadata(r) => handlers::metadata::handle(shard, context, r).await,
-        Request::CreateTopics(r) => handlers::create_topics::handle(shard, context, r).await,
-        Request::DeleteTopics(r) => handlers::delete_topics::handle(shard, context, r).await,
-        Request::DeleteRecords(r) => handlers::delete_records::handle(shard, context, r).await,
-        Request::InitProducerId(r) => handlers::init_producer_id::handle(shard, context, r).await,
-        Request::AddPartitionsToTxn(r) => {
-            handlers::add_partitions_to_txn::handle(shard, context, r).await
-        }
-        Request::AddOffsetsToTxn(r) => {
-            handlers::add_offsets_to_txn::handle(shard, context, r).await
-        }
-        Request::EndTxn(r) => handlers::end_txn::handle(shard, context, r).await,
-        Request::WriteTxnMarkers(r) => handlers::write_txn_markers::handle(shard, context, r).await,
-        Request::TxnOffsetCommit(r) => handlers::txn_offset_commit::handle(shard, context, r).await,
-        Request::DescribeProducers(r) => {
-            handlers::describe_producers::handle(shard, context, r).await
-        }
-        Request::DescribeTransactions(r) => {
-            handlers::describe_transactions::handle(shard, context, r).await
-        }
-        Request::ListTransactions(r) => {
-            handlers::list_transactions::handle(shard, context, r).await
-        }
-        Request::OffsetForLeaderEpoch(r) => {
-            handlers::offset_for_leader_epoch::handle(shard, context, r).await
-        }
-        Request::DescribeConfigs(r) => handlers::describe_configs::handle(shard, context, r),
-        Request::AlterConfigs(r) => handlers::alter_configs::handle(shard, context, r).await,
-        Request::IncrementalAlterConfigs(r) => {
-            handlers::incremental_alter_configs::handle(shard, context, r).await
-        }
-        Request::DescribeLogDirs(r) => handlers::describe_log_dirs::handle(shard, context, r).await,
-        Request::CreatePartitions(r) => {
-            handlers::create_partitions::handle(shard, context, r).await
-        }
-        Request::DescribeTopicPartitions(r) => {
-            handlers::describe_topic_partitions::handle(shard, context, r)
-        }
-        Request::OffsetCommit(r) => handlers::offset_commit::handle(shard, context, r).await,
-        Request::OffsetFetch(r) => handlers::offset_fetch::handle(shard, context, r).await,
-        Request::FindCoordinator(r) => handlers::find_coordinator::handle(shard, context, r).await,
-        Request::JoinGroup(r) => handlers::join_group::handle(shard, context, r).await,
-        Request::Heartbeat(r) => handlers::heartbeat::handle(shard, context, r).await,
-        Request::LeaveGroup(r) => handlers::leave_group::handle(shard, context, r).await,
-        Request::SyncGroup(r) => handlers::sync_group::handle(shard, context, r).await,
-        Request::DescribeGroups(r) => handlers::describe_groups::handle(shard, context, r).await,
-        Request::ListGroups(r) => handlers::list_groups::handle(shard, context, r).await,
-        Request::DeleteGroups(r) => handlers::delete_groups::handle(shard, context, r).await,
-        Request::OffsetDelete(r) => handlers::offset_delete::handle(shard, context, r).await,
-        Request::ConsumerGroupHeartbeat(r) => {
-            handlers::consumer_group_heartbeat::handle(shard, context, r).await
-        }
-        Request::ConsumerGroupDescribe(r) => {
-            handlers::consumer_group_describe::handle(shard, context, r).await
-        }
-        Request::DescribeAcls(r) => handlers::acls::describe(shard, context, r),
-        Request::CreateAcls(r) => handlers::acls::create(shard, context, r).await,
-        Request::DeleteAcls(r) => handlers::acls::delete(shard, context, r).await,
-        Request::DescribeClientQuotas(r) => handlers::client_quotas::describe(shard, context, r),
-        Request::AlterClientQuotas(r) => handlers::client_quotas::alter(shard, context, r).await,
-        Request::DescribeUserScramCredentials(r) => {
-            handlers::user_scram_credentials::describe(shard, context, r)
-        }
-        Request::AlterUserScramCredentials(r) => {
-            handlers::user_scram_credentials::alter(shard, context, r).await
-        }
-        Request::CreateDelegationToken(r) => {
-            handlers::delegation_tokens::create(shard, context, r).await
-        }
-        Request::RenewDelegationToken(r) => {
-            handlers::delegation_tokens::renew(shard, context, r).await
-        }
-        Request::ExpireDelegationToken(r) => {
-            handlers::delegation_tokens::expire(shard, context, r).await
-        }
-        Request::DescribeDelegationToken(r) => {
-            handlers::delegation_tokens::describe(shard, context, r)
-        }
-        Request::ApiVersions(r) => handlers::api_versions::handle(context, &r),
-        Request::DescribeCluster(r) => handlers::describe_cluster::handle(shard, context, &r),
-        Request::Produce(_)
-        | Request::Fetch(_)
-        | Request::SaslHandshake(_)
-        | Request::SaslAuthenticate(_)
-        | Request::UnsupportedApiVersions => {
-            unreachable!("dealt with before this table")
-        }
+    by a handler {
+        ListOffsets: Alone, Small, [Describe Topic] => list_offsets::handle.await;
+        // One that creates topics is `FromOthers`.
+        Metadata: Alone, FromImage, [Describe Topic, Create Topic, Create Cluster, Describe Cluster]
+            => metadata::handle.await;
+        OffsetCommit: Alone, Small, [Read Group, Read Topic] => offset_commit::handle.await;
+        // As many groups, members and offsets as the coordinators hold.
+        OffsetFetch: Alone, FromOthers, [Describe Group, Describe Topic] => offset_fetch::handle.await;
+        FindCoordinator: Alone, Small, [Describe Group, Describe TransactionalId] => find_coordinator::handle.await;
+        JoinGroup: AloneAndParks, FromMembers, [Read Group] => join_group::handle.await;
+        SyncGroup: AloneAndParks, FromMembers, [Read Group] => sync_group::handle.await;
+        Heartbeat: Alone, Small, [Read Group] => heartbeat::handle.await;
+        LeaveGroup: Alone, Small, [Read Group] => leave_group::handle.await;
+        DescribeGroups: Alone, FromOthers, [Describe Group] => describe_groups::handle.await;
+        ListGroups: Alone, FromOthers, [Describe Group, Describe Cluster] => list_groups::handle.await;
+        ApiVersions: Alone, Small, [] => api_versions::handle;
+        // Its answer has all configurations of each topic.
+        CreateTopics: Alone, FromOthers, [Create Cluster, Create Topic, DescribeConfigs Topic]
+            => create_topics::handle.await;
+        DeleteTopics: Alone, Small, [Delete Cluster, Delete Topic, Describe Topic] => delete_topics::handle.await;
+        DeleteRecords: Alone, Small, [Delete Topic] => delete_records::handle.await;
+        OffsetForLeaderEpoch: Alone, Small, [ClusterAction Cluster, Describe Topic]
+            => offset_for_leader_epoch::handle.await;
+        // They may wait until the last transaction has ended everywhere.
+        InitProducerId: AloneAndParks, Small, [Write TransactionalId, IdempotentWrite Cluster, Write Topic]
+            => init_producer_id::handle.await;
+        AddPartitionsToTxn: AloneAndParks, Small, [Write TransactionalId, Write Topic, ClusterAction Cluster]
+            => add_partitions_to_txn::handle.await;
+        AddOffsetsToTxn: AloneAndParks, Small, [Write TransactionalId, Read Group] => add_offsets_to_txn::handle.await;
+        EndTxn: AloneAndParks, Small, [Write TransactionalId] => end_txn::handle.await;
+        TxnOffsetCommit: AloneAndParks, Small, [Write TransactionalId, Read Group, Read Topic]
+            => txn_offset_commit::handle.await;
+        WriteTxnMarkers: Alone, Small, [Alter Cluster, ClusterAction Cluster] => write_txn_markers::handle.await;
+        // As many producers, partitions and ids as there are.
+        DescribeProducers: Alone, FromOthers, [Read Topic] => describe_producers::handle.await;
+        DescribeTransactions: Alone, FromOthers, [Describe TransactionalId, Describe Topic]
+            => describe_transactions::handle.await;
+        ListTransactions: Alone, FromOthers, [Describe TransactionalId] => list_transactions::handle.await;
+        DescribeConfigs: Alone, FromImage, [DescribeConfigs Topic, DescribeConfigs Cluster] => describe_configs::handle;
+        AlterConfigs: Alone, Small, [AlterConfigs Topic, AlterConfigs Cluster] => alter_configs::handle.await;
+        IncrementalAlterConfigs: Alone, Small, [AlterConfigs Topic, AlterConfigs Cluster]
+            => incremental_alter_configs::handle.await;
+        DescribeLogDirs: Alone, FromOthers, [Describe Cluster] => describe_log_dirs::handle.await;
+        CreatePartitions: Alone, Small, [Alter Topic] => create_partitions::handle.await;
+        DeleteGroups: Alone, Small, [Delete Group] => delete_groups::handle.await;
+        OffsetDelete: Alone, Small, [Delete Group, Read Topic] => offset_delete::handle.await;
+        DescribeCluster: Alone, Small, [Describe Cluster] => describe_cluster::handle;
+        ConsumerGroupHeartbeat: Alone, Small, [Read Group, Describe Topic] => consumer_group_heartbeat::handle.await;
+        ConsumerGroupDescribe: Alone, FromOthers, [Describe Group, Describe Topic]
+            => consumer_group_describe::handle.await;
+        DescribeTopicPartitions: Alone, FromImage, [Describe Topic] => describe_topic_partitions::handle;
+        // As many as there are.
+        DescribeAcls: Alone, FromImage, [Describe Cluster] => acls::describe;
+        CreateAcls: Alone, Small, [Alter Cluster] => acls::create.await;
+        DeleteAcls: Alone, FromImage, [Alter Cluster] => acls::delete.await;
+        DescribeClientQuotas: Alone, FromImage, [DescribeConfigs Cluster] => client_quotas::describe;
+        AlterClientQuotas: Alone, Small, [AlterConfigs Cluster] => client_quotas::alter.await;
+        DescribeUserScramCredentials: Alone, FromImage, [Describe Cluster] => user_scram_credentials::describe;
+        AlterUserScramCredentials: Alone, Small, [Alter Cluster] => user_scram_credentials::alter.await;
+        CreateDelegationToken: Alone, Small, [CreateTokens User] => delegation_tokens::create.await;
+        RenewDelegationToken: Alone, Small, [] => delegation_tokens::renew.await;
+        ExpireDelegationToken: Alone, Small, [] => delegation_tokens::expire.await;
+        DescribeDelegationToken: Alone, FromImage, [Describe DelegationToken, DescribeTokens User]
+            => delegation_tokens::describe;
     }
 }

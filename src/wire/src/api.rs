@@ -4,7 +4,11 @@
 //! A version is advertised when it works here, the codec encodes it, and a Kafka 4.3.0 broker
 //! advertises it by default. Nothing here knows what an API does.
 
-use crate::error::WireError;
+use bytes::Bytes;
+
+use crate::{
+    Encoded, RequestHeader, WireError, markers, messages as m, offsets, request, response,
+};
 
 /// The versions `min..=max` of an API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,8 +45,30 @@ pub struct Api {
     pub flexible_from: i16,
 }
 
+/// What a row says, or else what is usual.
+macro_rules! said_or {
+    ($said:expr $(, $usual:expr)?) => {
+        $said
+    };
+}
+
+/// Sets an answer's throttle time, unless its API has none.
+macro_rules! throttle {
+    ($answer:ident, $ms:ident) => {
+        $answer.throttle_time_ms = $ms
+    };
+    ($answer:ident, $ms:ident, never) => {
+        _ = $answer
+    };
+}
+
+/// A row: name, messages, key and versions. kafka-protocol reads and writes the messages, unless the row says who does.
 macro_rules! api_table {
-    ($($name:ident = $key:literal: $min:literal-$max:literal served from $served:literal, flexible from $flexible:literal;)*) => {
+    ($(
+        $name:ident($request:ident, $response:ident) = $key:literal: $min:literal-$max:literal,
+        flexible from $flexible:literal $(, served from $served:literal)?
+        $(, read by $read:expr)? $(, written by $write:expr)? $(, throttled $never:tt)?;
+    )*) => {
         /// The APIs that this broker serves, by Kafka's names.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[repr(i16)]
@@ -78,9 +104,58 @@ macro_rules! api_table {
                     $(ApiKey::$name => Api {
                         key: self,
                         advertised: Versions { min: $min, max: $max },
-                        served: Versions { min: $served, max: $max },
+                        served: Versions { min: said_or!($($served,)? $min), max: $max },
                         flexible_from: $flexible,
                     },)*
+                }
+            }
+        }
+
+        /// One request, of any API that is served.
+        #[derive(Debug, Clone, PartialEq)]
+        #[allow(missing_docs, reason = "each variant is the API of its name")]
+        pub enum Request {
+            $($name(m::$request),)*
+            /// ApiVersions in a version that is not served: to be answered with
+            /// [`api_versions::unsupported_response`](crate::api_versions::unsupported_response).
+            UnsupportedApiVersions,
+        }
+
+        impl Request {
+            /// Decodes a body of a version that is served.
+            pub(crate) fn read(header: &RequestHeader, body: Bytes) -> Result<Request, WireError> {
+                Ok(match header.api {
+                    $(ApiKey::$name => Request::$name(said_or!($($read,)? request::by_codec)(header, body)?),)*
+                })
+            }
+        }
+
+        /// One answer, of any API that is served.
+        #[derive(Debug, Clone, PartialEq)]
+        #[allow(missing_docs, reason = "each variant is the API of its name")]
+        pub enum Response {
+            $($name(m::$response),)*
+        }
+
+        impl Response {
+            /// The API that this answers.
+            pub fn api(&self) -> ApiKey {
+                match self {
+                    $(Response::$name(_) => ApiKey::$name,)*
+                }
+            }
+
+            /// Tells its client for how long it is held up: a version that has no place for that leaves it out.
+            pub fn throttle(&mut self, throttle_time_ms: i32) {
+                match self {
+                    $(Response::$name(answer) => throttle!(answer, throttle_time_ms $(, $never)?),)*
+                }
+            }
+
+            /// Encodes an answer that fits its version.
+            pub(crate) fn write(self, header: &RequestHeader) -> Result<Encoded, WireError> {
+                match self {
+                    $(Response::$name(answer) => said_or!($($write,)? response::by_codec)(answer, header),)*
                 }
             }
         }
@@ -88,57 +163,64 @@ macro_rules! api_table {
 }
 
 api_table! {
-    Produce = 0: 0-13 served from 3, flexible from 9;
-    Fetch = 1: 4-18 served from 4, flexible from 12;
-    ListOffsets = 2: 1-10 served from 1, flexible from 6;
-    Metadata = 3: 0-13 served from 0, flexible from 9;
-    OffsetCommit = 8: 2-10 served from 2, flexible from 8;
-    OffsetFetch = 9: 1-10 served from 1, flexible from 6;
-    FindCoordinator = 10: 0-6 served from 0, flexible from 3;
-    JoinGroup = 11: 0-9 served from 0, flexible from 6;
-    Heartbeat = 12: 0-4 served from 0, flexible from 4;
-    LeaveGroup = 13: 0-5 served from 0, flexible from 4;
-    SyncGroup = 14: 0-5 served from 0, flexible from 4;
-    DescribeGroups = 15: 0-6 served from 0, flexible from 5;
-    ListGroups = 16: 0-5 served from 0, flexible from 3;
-    SaslHandshake = 17: 0-1 served from 0, flexible from 2;
-    ApiVersions = 18: 0-4 served from 0, flexible from 3;
-    CreateTopics = 19: 2-7 served from 2, flexible from 5;
-    DeleteTopics = 20: 1-6 served from 1, flexible from 4;
-    DeleteRecords = 21: 0-2 served from 0, flexible from 2;
-    InitProducerId = 22: 0-5 served from 0, flexible from 2;
-    OffsetForLeaderEpoch = 23: 2-4 served from 2, flexible from 4;
-    AddPartitionsToTxn = 24: 0-5 served from 0, flexible from 3;
-    AddOffsetsToTxn = 25: 0-4 served from 0, flexible from 3;
-    EndTxn = 26: 0-5 served from 0, flexible from 3;
-    WriteTxnMarkers = 27: 1-2 served from 1, flexible from 1;
-    TxnOffsetCommit = 28: 0-5 served from 0, flexible from 3;
-    DescribeAcls = 29: 1-3 served from 1, flexible from 2;
-    CreateAcls = 30: 1-3 served from 1, flexible from 2;
-    DeleteAcls = 31: 1-3 served from 1, flexible from 2;
-    DescribeConfigs = 32: 1-4 served from 1, flexible from 4;
-    AlterConfigs = 33: 0-2 served from 0, flexible from 2;
-    DescribeLogDirs = 35: 1-4 served from 1, flexible from 2;
-    SaslAuthenticate = 36: 0-2 served from 0, flexible from 2;
-    CreatePartitions = 37: 0-3 served from 0, flexible from 2;
-    CreateDelegationToken = 38: 1-3 served from 1, flexible from 2;
-    RenewDelegationToken = 39: 1-2 served from 1, flexible from 2;
-    ExpireDelegationToken = 40: 1-2 served from 1, flexible from 2;
-    DescribeDelegationToken = 41: 1-3 served from 1, flexible from 2;
-    DeleteGroups = 42: 0-2 served from 0, flexible from 2;
-    IncrementalAlterConfigs = 44: 0-1 served from 0, flexible from 1;
-    OffsetDelete = 47: 0-0 served from 0, flexible from 1;
-    DescribeClientQuotas = 48: 0-1 served from 0, flexible from 1;
-    AlterClientQuotas = 49: 0-1 served from 0, flexible from 1;
-    DescribeUserScramCredentials = 50: 0-0 served from 0, flexible from 0;
-    AlterUserScramCredentials = 51: 0-0 served from 0, flexible from 0;
-    DescribeCluster = 60: 0-2 served from 0, flexible from 0;
-    DescribeProducers = 61: 0-0 served from 0, flexible from 0;
-    DescribeTransactions = 65: 0-0 served from 0, flexible from 0;
-    ListTransactions = 66: 0-2 served from 0, flexible from 0;
-    ConsumerGroupHeartbeat = 68: 0-1 served from 0, flexible from 0;
-    ConsumerGroupDescribe = 69: 0-1 served from 0, flexible from 0;
-    DescribeTopicPartitions = 75: 0-0 served from 0, flexible from 0;
+    Produce(ProduceRequest, ProduceResponse) = 0: 0-13, flexible from 9, served from 3,
+        read by |header: &RequestHeader, body| m::ProduceRequest::decode(header.version, &body),
+        written by |answer: m::ProduceResponse, header| Ok(answer.encode(header));
+    Fetch(FetchRequest, FetchResponse) = 1: 4-18, flexible from 12,
+        read by |header: &RequestHeader, body| m::FetchRequest::decode(header.version, &body),
+        written by |answer: m::FetchResponse, header| answer.encode(header);
+    ListOffsets(ListOffsetsRequest, ListOffsetsResponse) = 2: 1-10, flexible from 6;
+    Metadata(MetadataRequest, MetadataResponse) = 3: 0-13, flexible from 9;
+    OffsetCommit(OffsetCommitRequest, OffsetCommitResponse) = 8: 2-10, flexible from 8,
+        read by offsets::offset_commit;
+    OffsetFetch(OffsetFetchRequest, OffsetFetchResponse) = 9: 1-10, flexible from 6,
+        read by offsets::offset_fetch;
+    FindCoordinator(FindCoordinatorRequest, FindCoordinatorResponse) = 10: 0-6, flexible from 3;
+    JoinGroup(JoinGroupRequest, JoinGroupResponse) = 11: 0-9, flexible from 6;
+    Heartbeat(HeartbeatRequest, HeartbeatResponse) = 12: 0-4, flexible from 4;
+    LeaveGroup(LeaveGroupRequest, LeaveGroupResponse) = 13: 0-5, flexible from 4;
+    SyncGroup(SyncGroupRequest, SyncGroupResponse) = 14: 0-5, flexible from 4;
+    DescribeGroups(DescribeGroupsRequest, DescribeGroupsResponse) = 15: 0-6, flexible from 5;
+    ListGroups(ListGroupsRequest, ListGroupsResponse) = 16: 0-5, flexible from 3;
+    SaslHandshake(SaslHandshakeRequest, SaslHandshakeResponse) = 17: 0-1, flexible from 2, throttled never;
+    ApiVersions(ApiVersionsRequest, ApiVersionsResponse) = 18: 0-4, flexible from 3;
+    CreateTopics(CreateTopicsRequest, CreateTopicsResponse) = 19: 2-7, flexible from 5;
+    DeleteTopics(DeleteTopicsRequest, DeleteTopicsResponse) = 20: 1-6, flexible from 4;
+    DeleteRecords(DeleteRecordsRequest, DeleteRecordsResponse) = 21: 0-2, flexible from 2;
+    InitProducerId(InitProducerIdRequest, InitProducerIdResponse) = 22: 0-5, flexible from 2;
+    OffsetForLeaderEpoch(OffsetForLeaderEpochRequest, OffsetForLeaderEpochResponse) = 23: 2-4, flexible from 4;
+    AddPartitionsToTxn(AddPartitionsToTxnRequest, AddPartitionsToTxnResponse) = 24: 0-5, flexible from 3;
+    AddOffsetsToTxn(AddOffsetsToTxnRequest, AddOffsetsToTxnResponse) = 25: 0-4, flexible from 3;
+    EndTxn(EndTxnRequest, EndTxnResponse) = 26: 0-5, flexible from 3;
+    WriteTxnMarkers(WriteTxnMarkersRequest, WriteTxnMarkersResponse) = 27: 1-2, flexible from 1,
+        read by markers::write_txn_markers, written by markers::encode, throttled never;
+    TxnOffsetCommit(TxnOffsetCommitRequest, TxnOffsetCommitResponse) = 28: 0-5, flexible from 3;
+    DescribeAcls(DescribeAclsRequest, DescribeAclsResponse) = 29: 1-3, flexible from 2;
+    CreateAcls(CreateAclsRequest, CreateAclsResponse) = 30: 1-3, flexible from 2;
+    DeleteAcls(DeleteAclsRequest, DeleteAclsResponse) = 31: 1-3, flexible from 2;
+    DescribeConfigs(DescribeConfigsRequest, DescribeConfigsResponse) = 32: 1-4, flexible from 4;
+    AlterConfigs(AlterConfigsRequest, AlterConfigsResponse) = 33: 0-2, flexible from 2;
+    DescribeLogDirs(DescribeLogDirsRequest, DescribeLogDirsResponse) = 35: 1-4, flexible from 2;
+    SaslAuthenticate(SaslAuthenticateRequest, SaslAuthenticateResponse) = 36: 0-2, flexible from 2, throttled never;
+    CreatePartitions(CreatePartitionsRequest, CreatePartitionsResponse) = 37: 0-3, flexible from 2;
+    CreateDelegationToken(CreateDelegationTokenRequest, CreateDelegationTokenResponse) = 38: 1-3, flexible from 2;
+    RenewDelegationToken(RenewDelegationTokenRequest, RenewDelegationTokenResponse) = 39: 1-2, flexible from 2;
+    ExpireDelegationToken(ExpireDelegationTokenRequest, ExpireDelegationTokenResponse) = 40: 1-2, flexible from 2;
+    DescribeDelegationToken(DescribeDelegationTokenRequest, DescribeDelegationTokenResponse) = 41: 1-3, flexible from 2;
+    DeleteGroups(DeleteGroupsRequest, DeleteGroupsResponse) = 42: 0-2, flexible from 2;
+    IncrementalAlterConfigs(IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse) = 44: 0-1, flexible from 1;
+    OffsetDelete(OffsetDeleteRequest, OffsetDeleteResponse) = 47: 0-0, flexible from 1;
+    DescribeClientQuotas(DescribeClientQuotasRequest, DescribeClientQuotasResponse) = 48: 0-1, flexible from 1;
+    AlterClientQuotas(AlterClientQuotasRequest, AlterClientQuotasResponse) = 49: 0-1, flexible from 1;
+    DescribeUserScramCredentials(DescribeUserScramCredentialsRequest, DescribeUserScramCredentialsResponse) = 50: 0-0, flexible from 0;
+    AlterUserScramCredentials(AlterUserScramCredentialsRequest, AlterUserScramCredentialsResponse) = 51: 0-0, flexible from 0;
+    DescribeCluster(DescribeClusterRequest, DescribeClusterResponse) = 60: 0-2, flexible from 0;
+    DescribeProducers(DescribeProducersRequest, DescribeProducersResponse) = 61: 0-0, flexible from 0;
+    DescribeTransactions(DescribeTransactionsRequest, DescribeTransactionsResponse) = 65: 0-0, flexible from 0;
+    ListTransactions(ListTransactionsRequest, ListTransactionsResponse) = 66: 0-2, flexible from 0;
+    ConsumerGroupHeartbeat(ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse) = 68: 0-1, flexible from 0;
+    ConsumerGroupDescribe(ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse) = 69: 0-1, flexible from 0;
+    DescribeTopicPartitions(DescribeTopicPartitionsRequest, DescribeTopicPartitionsResponse) = 75: 0-0, flexible from 0;
 }
 
 impl ApiKey {

@@ -8,7 +8,7 @@ use kafka_protocol::messages::api_versions_response::{ApiVersion, ApiVersionsRes
 
 use crate::api::ApiKey;
 use crate::header::RequestHeader;
-use crate::response::{Encoded, Response, encode_response};
+use crate::{Encoded, Response, encode_response};
 
 /// Kafka's UNSUPPORTED_VERSION. It is here because the wire answers an unknown version of
 /// ApiVersions by itself; all other error codes are the broker's.

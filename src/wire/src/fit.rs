@@ -7,7 +7,7 @@
 use kafka_protocol::messages::{DescribeClusterResponse, MetadataResponse};
 use kafka_protocol::protocol::StrBytes;
 
-use crate::response::Response;
+use crate::Response;
 
 /// "Not asked for", in the bit fields of authorized operations.
 const OPERATIONS_UNKNOWN: i32 = i32::MIN;

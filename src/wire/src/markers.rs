@@ -4,7 +4,9 @@ use bytes::Bytes;
 
 use crate::error::WireError;
 use crate::header::RequestHeader;
+use crate::messages::WriteTxnMarkersResponse;
 use crate::primitives::{Lengths, Reader, sliced};
+use crate::response::{self, Encoded};
 use crate::skim;
 use kafka_protocol::protocol::StrBytes;
 
@@ -75,6 +77,15 @@ pub(crate) fn write_txn_markers(
         });
     }
     Ok(WriteTxnMarkersRequest { markers })
+}
+
+/// The codec does not know that version 2 is answered as version 1.
+pub(crate) fn encode(
+    answer: WriteTxnMarkersResponse,
+    header: &RequestHeader,
+) -> Result<Encoded, WireError> {
+    let version = 1;
+    response::by_codec(answer, &RequestHeader { version, ..*header })
 }
 
 #[cfg(test)]

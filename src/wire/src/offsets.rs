@@ -119,7 +119,7 @@ fn array<'a, T>(
 mod tests {
     use super::*;
     use crate::ApiKey;
-    use crate::request::Request;
+    use crate::Request;
     use crate::testing::header;
 
     const ID: [u8; 16] = *b"0123456789abcdef";

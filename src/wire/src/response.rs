@@ -4,70 +4,10 @@ use bytes::{Bytes, BytesMut};
 use kafka_protocol::protocol::Encodable;
 use smallvec::{SmallVec, smallvec};
 
-use crate::api::ApiKey;
+use crate::api::Response;
 use crate::error::WireError;
-use crate::fetch::FetchResponse;
 use crate::fit;
 use crate::header::RequestHeader;
-use crate::messages as m;
-use crate::produce::ProduceResponse;
-
-/// One answer, of any API that is served.
-#[derive(Debug, Clone, PartialEq)]
-#[allow(missing_docs, reason = "each variant is the API of its name")]
-pub enum Response {
-    Produce(ProduceResponse),
-    Fetch(FetchResponse),
-    ListOffsets(m::ListOffsetsResponse),
-    Metadata(m::MetadataResponse),
-    OffsetCommit(m::OffsetCommitResponse),
-    OffsetFetch(m::OffsetFetchResponse),
-    FindCoordinator(m::FindCoordinatorResponse),
-    JoinGroup(m::JoinGroupResponse),
-    Heartbeat(m::HeartbeatResponse),
-    LeaveGroup(m::LeaveGroupResponse),
-    SyncGroup(m::SyncGroupResponse),
-    DescribeGroups(m::DescribeGroupsResponse),
-    ListGroups(m::ListGroupsResponse),
-    ApiVersions(m::ApiVersionsResponse),
-    CreateTopics(m::CreateTopicsResponse),
-    DeleteTopics(m::DeleteTopicsResponse),
-    DeleteRecords(m::DeleteRecordsResponse),
-    InitProducerId(m::InitProducerIdResponse),
-    OffsetForLeaderEpoch(m::OffsetForLeaderEpochResponse),
-    AddPartitionsToTxn(m::AddPartitionsToTxnResponse),
-    AddOffsetsToTxn(m::AddOffsetsToTxnResponse),
-    EndTxn(m::EndTxnResponse),
-    WriteTxnMarkers(m::WriteTxnMarkersResponse),
-    TxnOffsetCommit(m::TxnOffsetCommitResponse),
-    DescribeProducers(m::DescribeProducersResponse),
-    DescribeTransactions(m::DescribeTransactionsResponse),
-    ListTransactions(m::ListTransactionsResponse),
-    DescribeConfigs(m::DescribeConfigsResponse),
-    AlterConfigs(m::AlterConfigsResponse),
-    DescribeLogDirs(m::DescribeLogDirsResponse),
-    CreatePartitions(m::CreatePartitionsResponse),
-    DeleteGroups(m::DeleteGroupsResponse),
-    IncrementalAlterConfigs(m::IncrementalAlterConfigsResponse),
-    OffsetDelete(m::OffsetDeleteResponse),
-    ConsumerGroupHeartbeat(m::ConsumerGroupHeartbeatResponse),
-    ConsumerGroupDescribe(m::ConsumerGroupDescribeResponse),
-    DescribeCluster(m::DescribeClusterResponse),
-    DescribeTopicPartitions(m::DescribeTopicPartitionsResponse),
-    SaslHandshake(m::SaslHandshakeResponse),
-    DescribeAcls(m::DescribeAclsResponse),
-    CreateAcls(m::CreateAclsResponse),
-    DeleteAcls(m::DeleteAclsResponse),
-    SaslAuthenticate(m::SaslAuthenticateResponse),
-    CreateDelegationToken(m::CreateDelegationTokenResponse),
-    RenewDelegationToken(m::RenewDelegationTokenResponse),
-    ExpireDelegationToken(m::ExpireDelegationTokenResponse),
-    DescribeDelegationToken(m::DescribeDelegationTokenResponse),
-    DescribeClientQuotas(m::DescribeClientQuotasResponse),
-    AlterClientQuotas(m::AlterClientQuotasResponse),
-    DescribeUserScramCredentials(m::DescribeUserScramCredentialsResponse),
-    AlterUserScramCredentials(m::AlterUserScramCredentialsResponse),
-}
 
 /// An answer as it goes to the socket: length, header and body, in order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -78,192 +18,19 @@ pub struct Encoded {
     pub total_bytes: usize,
 }
 
-impl Response {
-    /// The API that this answers.
-    pub fn api(&self) -> ApiKey {
-        match self {
-            Response::Produce(_) => ApiKey::Produce,
-            Response::Fetch(_) => ApiKey::Fetch,
-            Response::ListOffsets(_) => ApiKey::ListOffsets,
-            Response::Metadata(_) => ApiKey::Metadata,
-            Response::OffsetCommit(_) => ApiKey::OffsetCommit,
-            Response::OffsetFetch(_) => ApiKey::OffsetFetch,
-            Response::FindCoordinator(_) => ApiKey::FindCoordinator,
-            Response::JoinGroup(_) => ApiKey::JoinGroup,
-            Response::Heartbeat(_) => ApiKey::Heartbeat,
-            Response::LeaveGroup(_) => ApiKey::LeaveGroup,
-            Response::SyncGroup(_) => ApiKey::SyncGroup,
-            Response::DescribeGroups(_) => ApiKey::DescribeGroups,
-            Response::ListGroups(_) => ApiKey::ListGroups,
-            Response::ApiVersions(_) => ApiKey::ApiVersions,
-            Response::CreateTopics(_) => ApiKey::CreateTopics,
-            Response::DeleteTopics(_) => ApiKey::DeleteTopics,
-            Response::DeleteRecords(_) => ApiKey::DeleteRecords,
-            Response::InitProducerId(_) => ApiKey::InitProducerId,
-            Response::OffsetForLeaderEpoch(_) => ApiKey::OffsetForLeaderEpoch,
-            Response::AddPartitionsToTxn(_) => ApiKey::AddPartitionsToTxn,
-            Response::AddOffsetsToTxn(_) => ApiKey::AddOffsetsToTxn,
-            Response::EndTxn(_) => ApiKey::EndTxn,
-            Response::WriteTxnMarkers(_) => ApiKey::WriteTxnMarkers,
-            Response::TxnOffsetCommit(_) => ApiKey::TxnOffsetCommit,
-            Response::DescribeProducers(_) => ApiKey::DescribeProducers,
-            Response::DescribeTransactions(_) => ApiKey::DescribeTransactions,
-            Response::ListTransactions(_) => ApiKey::ListTransactions,
-            Response::DescribeConfigs(_) => ApiKey::DescribeConfigs,
-            Response::AlterConfigs(_) => ApiKey::AlterConfigs,
-            Response::DescribeLogDirs(_) => ApiKey::DescribeLogDirs,
-            Response::CreatePartitions(_) => ApiKey::CreatePartitions,
-            Response::DeleteGroups(_) => ApiKey::DeleteGroups,
-            Response::IncrementalAlterConfigs(_) => ApiKey::IncrementalAlterConfigs,
-            Response::OffsetDelete(_) => ApiKey::OffsetDelete,
-            Response::ConsumerGroupHeartbeat(_) => ApiKey::ConsumerGroupHeartbeat,
-            Response::ConsumerGroupDescribe(_) => ApiKey::ConsumerGroupDescribe,
-            Response::DescribeCluster(_) => ApiKey::DescribeCluster,
-            Response::DescribeTopicPartitions(_) => ApiKey::DescribeTopicPartitions,
-            Response::SaslHandshake(_) => ApiKey::SaslHandshake,
-            Response::DescribeAcls(_) => ApiKey::DescribeAcls,
-            Response::CreateAcls(_) => ApiKey::CreateAcls,
-            Response::DeleteAcls(_) => ApiKey::DeleteAcls,
-            Response::SaslAuthenticate(_) => ApiKey::SaslAuthenticate,
-            Response::CreateDelegationToken(_) => ApiKey::CreateDelegationToken,
-            Response::RenewDelegationToken(_) => ApiKey::RenewDelegationToken,
-            Response::ExpireDelegationToken(_) => ApiKey::ExpireDelegationToken,
-            Response::DescribeDelegationToken(_) => ApiKey::DescribeDelegationToken,
-            Response::DescribeClientQuotas(_) => ApiKey::DescribeClientQuotas,
-            Response::AlterClientQuotas(_) => ApiKey::AlterClientQuotas,
-            Response::DescribeUserScramCredentials(_) => ApiKey::DescribeUserScramCredentials,
-            Response::AlterUserScramCredentials(_) => ApiKey::AlterUserScramCredentials,
-        }
-    }
-
-    /// Tells its client for how long it is held up: a version that has no place for that leaves it out.
-    pub fn throttle(&mut self, throttle_time_ms: i32) {
-        match self {
-            Response::Produce(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::Fetch(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::ListOffsets(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::Metadata(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::OffsetCommit(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::OffsetFetch(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::FindCoordinator(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::JoinGroup(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::Heartbeat(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::LeaveGroup(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::SyncGroup(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::DescribeGroups(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::ListGroups(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::ApiVersions(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::CreateTopics(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::DeleteTopics(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::DeleteRecords(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::InitProducerId(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::OffsetForLeaderEpoch(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::AddPartitionsToTxn(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::AddOffsetsToTxn(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::EndTxn(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::TxnOffsetCommit(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::DescribeProducers(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::DescribeTransactions(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::ListTransactions(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::DescribeConfigs(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::AlterConfigs(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::DescribeLogDirs(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::CreatePartitions(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::DeleteGroups(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::IncrementalAlterConfigs(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::OffsetDelete(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::ConsumerGroupHeartbeat(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::ConsumerGroupDescribe(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::DescribeCluster(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::DescribeTopicPartitions(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::DescribeAcls(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::CreateAcls(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::DeleteAcls(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::CreateDelegationToken(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::RenewDelegationToken(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::ExpireDelegationToken(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::DescribeDelegationToken(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::DescribeClientQuotas(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::AlterClientQuotas(answer) => answer.throttle_time_ms = throttle_time_ms,
-            Response::DescribeUserScramCredentials(answer) => {
-                answer.throttle_time_ms = throttle_time_ms
-            }
-            Response::AlterUserScramCredentials(answer) => {
-                answer.throttle_time_ms = throttle_time_ms
-            }
-            Response::WriteTxnMarkers(_)
-            | Response::SaslHandshake(_)
-            | Response::SaslAuthenticate(_) => {}
-        }
-    }
-}
-
 /// Encodes the answer to the request of `header`, whose API it must be an answer of.
 ///
 /// What a version cannot carry is left out, as far as handlers set it without looking at the
 /// version; an error means that some other field does not fit: a mistake of ours.
 pub fn encode_response(header: &RequestHeader, response: Response) -> Result<Encoded, WireError> {
     assert_eq!(header.api, response.api(), "an answer to another API");
-    match fit::fit(header.version, response) {
-        Response::Produce(response) => Ok(response.encode(header)),
-        Response::Fetch(response) => response.encode(header),
-        Response::ListOffsets(response) => by_codec(header, &response),
-        Response::Metadata(response) => by_codec(header, &response),
-        Response::OffsetCommit(response) => by_codec(header, &response),
-        Response::OffsetFetch(response) => by_codec(header, &response),
-        Response::FindCoordinator(response) => by_codec(header, &response),
-        Response::JoinGroup(response) => by_codec(header, &response),
-        Response::Heartbeat(response) => by_codec(header, &response),
-        Response::LeaveGroup(response) => by_codec(header, &response),
-        Response::SyncGroup(response) => by_codec(header, &response),
-        Response::DescribeGroups(response) => by_codec(header, &response),
-        Response::ListGroups(response) => by_codec(header, &response),
-        Response::ApiVersions(response) => by_codec(header, &response),
-        Response::CreateTopics(response) => by_codec(header, &response),
-        Response::DeleteTopics(response) => by_codec(header, &response),
-        Response::DeleteRecords(response) => by_codec(header, &response),
-        Response::InitProducerId(response) => by_codec(header, &response),
-        Response::OffsetForLeaderEpoch(response) => by_codec(header, &response),
-        Response::AddPartitionsToTxn(response) => by_codec(header, &response),
-        Response::AddOffsetsToTxn(response) => by_codec(header, &response),
-        Response::EndTxn(response) => by_codec(header, &response),
-        Response::WriteTxnMarkers(response) => {
-            // The codec does not know that version 2 is answered as version 1.
-            let version = 1;
-            by_codec(&RequestHeader { version, ..*header }, &response)
-        }
-        Response::TxnOffsetCommit(response) => by_codec(header, &response),
-        Response::DescribeProducers(response) => by_codec(header, &response),
-        Response::DescribeTransactions(response) => by_codec(header, &response),
-        Response::ListTransactions(response) => by_codec(header, &response),
-        Response::DescribeConfigs(response) => by_codec(header, &response),
-        Response::AlterConfigs(response) => by_codec(header, &response),
-        Response::DescribeLogDirs(response) => by_codec(header, &response),
-        Response::CreatePartitions(response) => by_codec(header, &response),
-        Response::DeleteGroups(response) => by_codec(header, &response),
-        Response::IncrementalAlterConfigs(response) => by_codec(header, &response),
-        Response::OffsetDelete(response) => by_codec(header, &response),
-        Response::ConsumerGroupHeartbeat(response) => by_codec(header, &response),
-        Response::ConsumerGroupDescribe(response) => by_codec(header, &response),
-        Response::DescribeCluster(response) => by_codec(header, &response),
-        Response::DescribeTopicPartitions(response) => by_codec(header, &response),
-        Response::SaslHandshake(response) => by_codec(header, &response),
-        Response::DescribeAcls(response) => by_codec(header, &response),
-        Response::CreateAcls(response) => by_codec(header, &response),
-        Response::DeleteAcls(response) => by_codec(header, &response),
-        Response::SaslAuthenticate(response) => by_codec(header, &response),
-        Response::CreateDelegationToken(response) => by_codec(header, &response),
-        Response::RenewDelegationToken(response) => by_codec(header, &response),
-        Response::ExpireDelegationToken(response) => by_codec(header, &response),
-        Response::DescribeDelegationToken(response) => by_codec(header, &response),
-        Response::DescribeClientQuotas(response) => by_codec(header, &response),
-        Response::AlterClientQuotas(response) => by_codec(header, &response),
-        Response::DescribeUserScramCredentials(response) => by_codec(header, &response),
-        Response::AlterUserScramCredentials(response) => by_codec(header, &response),
-    }
+    fit::fit(header.version, response).write(header)
 }
 
-fn by_codec<T: Encodable>(header: &RequestHeader, response: &T) -> Result<Encoded, WireError> {
+pub(crate) fn by_codec<T: Encodable>(
+    response: T,
+    header: &RequestHeader,
+) -> Result<Encoded, WireError> {
     let error = |error: &dyn std::fmt::Display| WireError::Encode {
         api: header.api,
         version: header.version,
@@ -310,6 +77,7 @@ mod tests {
 
     use super::*;
     use crate::testing::{header, rows};
+    use crate::{ApiKey, messages as m};
 
     /// An empty answer of each API.
     fn empty(api: ApiKey) -> Response {

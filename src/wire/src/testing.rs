@@ -3,9 +3,9 @@
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::protocol::Encodable;
 
+use crate::Request;
 use crate::api::ApiKey;
 use crate::header::RequestHeader;
-use crate::request::Request;
 
 /// A small generator of numbers, so that a failing case is one seed.
 pub(crate) struct Numbers(pub(crate) u64);

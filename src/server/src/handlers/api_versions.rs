@@ -6,6 +6,7 @@ use tailwater_wire::messages::{ApiVersionsRequest, ApiVersionsResponse};
 use tailwater_wire::{Encoded, RequestHeader, Response, StrBytes, api_versions};
 
 use crate::router::RequestContext;
+use crate::shard::Shard;
 
 /// From this version on an answer has features.
 const FEATURES_FROM: i16 = 3;
@@ -15,7 +16,7 @@ const FEATURES_OF_ZERO_FROM: i16 = 4;
 /// From this version on a client says what it is.
 const CLIENT_SOFTWARE_FROM: i16 = 3;
 
-pub(crate) fn handle(context: &RequestContext, request: &ApiVersionsRequest) -> Response {
+pub(crate) fn handle(_: &Shard, context: &RequestContext, request: ApiVersionsRequest) -> Response {
     let names = [
         &request.client_software_name,
         &request.client_software_version,

@@ -20,7 +20,7 @@ const UNSUPPORTED_ENDPOINT_TYPE: i16 = 115;
 pub(crate) fn handle(
     shard: &Shard,
     context: &RequestContext,
-    request: &DescribeClusterRequest,
+    request: DescribeClusterRequest,
 ) -> Response {
     let identity = &shard.identity;
     // Version 0 has no endpoint type: it asks for brokers.

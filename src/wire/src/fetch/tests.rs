@@ -12,9 +12,9 @@ use super::*;
 use crate::api::ApiKey;
 use crate::primitives::{NodeEndpoint, TopicRef};
 use crate::produce::CurrentLeader;
-use crate::response::{Encoded, Response, encode_response};
 use crate::skim::{self, generate::body_of};
 use crate::testing::{Numbers, header, mutate};
+use crate::{Encoded, Response, encode_response};
 
 fn versions() -> impl Iterator<Item = i16> {
     ApiKey::Fetch.row().served.iter()

@@ -12,9 +12,9 @@ use super::*;
 use crate::api::ApiKey;
 use crate::error::{Problem, WireError};
 use crate::primitives::{NodeEndpoint, TopicRef};
-use crate::response::{Response, encode_response};
 use crate::skim::{self, generate::body_of};
 use crate::testing::{Numbers, header, mutate};
+use crate::{Response, encode_response};
 
 fn versions() -> impl Iterator<Item = i16> {
     ApiKey::Produce.row().served.iter()

@@ -6,9 +6,9 @@ use proptest::prelude::*;
 use super::generate::{self, body_of};
 use super::shape::{Shape, Struct, Table};
 use super::{TABLE, check, decoded_bytes_max};
+use crate::Request;
 use crate::api::ApiKey;
 use crate::error::{Problem, WireError};
-use crate::request::Request;
 use crate::testing::{Numbers, encode_by_codec, header, mutate, rows};
 
 fn problem(api: ApiKey, version: i16, body: &[u8]) -> Problem {
