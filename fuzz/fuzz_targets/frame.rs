@@ -61,7 +61,7 @@ fuzz_target!(|input: &[u8]| {
     );
     assert_eq!(refused.is_none(), ends_between, "{refused:?}");
     for frame in found {
-        if let Ok(frame) = RequestFrame::decode(frame) {
+        if let Ok(frame) = RequestFrame::decode(&frame) {
             let _ = Request::decode(&frame.header, frame.body);
         }
     }

@@ -26,7 +26,7 @@ fuzz_target!(init: {
     let frame = frame.freeze();
     // Of the header only the client id may be copied: three bytes for each that is not UTF-8.
     let header_max = 8 * frame.len() + 256;
-    let Ok(frame) = bounded("the header", header_max, || RequestFrame::decode(frame)) else {
+    let Ok(frame) = bounded("the header", header_max, || RequestFrame::decode(&frame)) else {
         return;
     };
     let skimmed = check(api, version, frame.body.clone());

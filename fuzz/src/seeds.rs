@@ -30,7 +30,8 @@ impl Corpora {
             let length = u32::try_from(frame.len())?.to_be_bytes();
             self.put("frame", name, &[b"\0\x05", &length[..], frame].concat())?;
         }
-        let Ok(read) = RequestFrame::decode(Bytes::copy_from_slice(frame)) else {
+        let whole = Bytes::copy_from_slice(frame);
+        let Ok(read) = RequestFrame::decode(&whole) else {
             return Ok(());
         };
         self.put("skim", name, &[&frame[..4], &read.body].concat())?;

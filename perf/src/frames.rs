@@ -273,7 +273,8 @@ mod tests {
         let mut frame = ProduceFrame::new("topic", -1, SHAPE, 1).unwrap();
         frame.stamp(1, 0, 5, 11);
         frame.stamp(77, 4, 5, 123_456_789_012);
-        let read = RequestFrame::decode(Bytes::copy_from_slice(&frame.bytes()[4..])).unwrap();
+        let whole = Bytes::copy_from_slice(&frame.bytes()[4..]);
+        let read = RequestFrame::decode(&whole).unwrap();
         assert_eq!(read.header.correlation_id, 77);
         let Request::Produce(request) = Request::decode(&read.header, read.body).unwrap() else {
             panic!("not a produce request");
@@ -300,7 +301,8 @@ mod tests {
         let mut frame = FetchFrame::new("topic", 3, 500, 1 << 20);
         frame.set_offset(2, 42);
         frame.stamp(5);
-        let read = RequestFrame::decode(Bytes::copy_from_slice(&frame.bytes()[4..])).unwrap();
+        let whole = Bytes::copy_from_slice(&frame.bytes()[4..]);
+        let read = RequestFrame::decode(&whole).unwrap();
         let Request::Fetch(request) = Request::decode(&read.header, read.body).unwrap() else {
             panic!("not a fetch request");
         };

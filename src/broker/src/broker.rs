@@ -11,6 +11,7 @@ use crate::messages::{ShardReply, ShardRequest};
 use crate::metadata::{
     Controller, ControllerReply, ControllerRequest, ControllerService, CreatePartitions,
     CreateTopic, CreateTopicOutcome, DeletedTopic, MetadataImage, MetadataState, Topic, TopicKey,
+    TopicTarget,
 };
 use crate::nodes::Nodes;
 use crate::offsets::{
@@ -19,10 +20,11 @@ use crate::offsets::{
 };
 use crate::partition::PartitionFigures;
 use crate::partition_table::PartitionTable;
-use crate::produce::{ProduceRequest, Submitted};
+use crate::produce::{Produce, ProduceTerms};
 use crate::producer_ids::{ProducerIds, fresh_producer_id};
 use crate::reach::Reach;
-use crate::{BrokerError, admin, fetch, offsets, produce};
+use crate::{BrokerError, admin, fetch, offsets};
+use bytes::Bytes;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -216,11 +218,26 @@ impl Broker {
         self.inner.leader_epoch(topic, partition)
     }
 
-    /// The ordered stage of a produce: checks the batches and hands them to every owner. When it
-    /// is done, later produces of the same caller come after this one in every partition. It may
-    /// wait for room in the mesh, never for a disk. Await the reply to its end even with acks=0.
-    pub fn submit_produce(&self, request: ProduceRequest) -> Submitted {
-        produce::submit(&self.inner, self.reach, request)
+    /// A produce without batches yet.
+    #[inline]
+    pub fn produce(&self, terms: ProduceTerms) -> Produce {
+        Produce::new(&self.inner, self.reach, terms)
+    }
+
+    /// A produce of these batches, each with its topic and partition, after its ordered stage.
+    pub async fn submit_produce(
+        &self,
+        terms: ProduceTerms,
+        batches: impl IntoIterator<Item = (TopicTarget, i32, Bytes)>,
+    ) -> Produce {
+        let mut produce = self.produce(terms);
+        for (topic, partition, batch) in batches {
+            produce.add(topic, partition, batch);
+        }
+        if !produce.try_submit() {
+            produce.submit().await;
+        }
+        produce
     }
 
     /// Fetches; parks until there is enough, the wait ends, or a partition has an error. Dropping

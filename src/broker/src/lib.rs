@@ -42,7 +42,7 @@ pub use error::{BrokerError, code_of};
 pub use messages::{ShardReply, ShardRequest};
 pub use nodes::{Nodes, SHARD_IDS, ShardConfigs};
 pub use partition::{Back, HighWatermark, LastStableOffset, PartitionFigures};
-pub use produce::ProduceReply;
+
 pub use shadow::Replica;
 
 /// What there is one of for each partition of a request, or for each shard: nearly always one, which then

@@ -5,7 +5,7 @@ use crate::coordinator::{Answered, Ask};
 use crate::fetch::{FetchOutcome, FetchRequest, ReadOutcome, ReadRequest};
 use crate::metadata::{ControllerReply, ControllerRequest, Handover, Publication};
 use crate::offsets::{EpochEnd, EpochQuery, Isolation, OffsetFound, OffsetQuery};
-use crate::produce::{AppendReply, AppendRequest};
+use crate::produce::Share;
 use crate::producer_state::ActiveProducer;
 use crate::transaction::Ending;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use uuid::Uuid;
 #[allow(private_interfaces, reason = "only this crate makes and reads them")]
 pub enum ShardRequest {
     /// Append batches; answered as `acks` says.
-    Append(Box<AppendRequest>),
+    Append(Box<Share>),
     /// Read partitions, and watch them first if asked to.
     Read(Box<ReadRequest>),
     /// Watch these partitions no more; the number is that of the set of watches.
@@ -80,7 +80,7 @@ impl ShardRequest {
 #[allow(private_interfaces, reason = "only this crate makes and reads them")]
 pub enum ShardReply {
     /// To `Append`: an outcome for each part, and when.
-    Appended(Box<AppendReply>),
+    Appended(Box<Share>),
     /// To `Read`: an outcome for each part.
     Read(Vec<ReadOutcome>),
     /// To `Fetch`.

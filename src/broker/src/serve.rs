@@ -10,7 +10,7 @@ use crate::offsets::{
     answer_delete_records, answer_epoch_ends, answer_list_offsets, answer_log_sizes,
     answer_producers,
 };
-use crate::produce::append;
+
 use crate::reach::Reach;
 use crate::shadow::hand_over;
 use crate::transaction::end_here;
@@ -33,12 +33,12 @@ pub(crate) fn serve(broker: &Rc<Inner>) {
 fn answer(broker: &Rc<Inner>, from: ShardId, request: ShardRequest) -> Answer<ShardReply> {
     match request {
         // What fixes an order is done before this returns, or queues in it.
-        ShardRequest::Append(request) => {
-            let mut appending = append(broker, *request);
-            let appended = |reply| ShardReply::Appended(Box::new(reply));
-            match (&mut appending).now_or_never() {
-                Some(reply) => Answer::Now(appended(reply)),
-                None => Answer::Later(appending.map(appended).boxed_local()),
+        ShardRequest::Append(share) => {
+            let appended = share.append(Rc::clone(broker)).map(ShardReply::Appended);
+            let mut appended = appended.boxed_local();
+            match (&mut appended).now_or_never() {
+                Some(reply) => Answer::Now(reply),
+                None => Answer::Later(appended),
             }
         }
         ShardRequest::Read(request) => {

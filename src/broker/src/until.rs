@@ -47,10 +47,10 @@ impl Position {
 /// Ends when all positions have passed what `acks` promises, or with REQUEST_TIMED_OUT when that is
 /// due.
 pub(crate) struct Until {
-    broker: Rc<Inner>,
-    acks: Acks,
+    pub(crate) broker: Rc<Inner>,
+    pub(crate) acks: Acks,
     pub(crate) positions: SmallVec<[Position; 1]>,
-    due: Option<Instant>,
+    pub(crate) due: Option<Instant>,
     /// The commit that is waited for.
     waits: Option<(Ticket, End, Reached)>,
     /// The last one that was.
@@ -61,30 +61,23 @@ pub(crate) struct Until {
 impl Until {
     /// Until the position is durable, however long that takes: of what the broker writes itself.
     pub(crate) fn durable(broker: &Rc<Inner>, position: Position) -> Self {
-        let mut until = Self::new(broker, Acks::Durable, None);
+        let mut until = Self::new(broker);
         until.positions.push(position);
         until
     }
 
-    /// Nothing yet. It is due then, if at all.
-    pub(crate) fn new(broker: &Rc<Inner>, acks: Acks, due: Option<Instant>) -> Self {
+    /// Without positions yet. They are to be durable, however long that takes.
+    #[inline]
+    pub(crate) fn new(broker: &Rc<Inner>) -> Self {
         Self {
             broker: Rc::clone(broker),
-            acks,
+            acks: Acks::Durable,
             positions: SmallVec::new(),
-            due,
+            due: None,
             waits: None,
             last: None,
             timer: None,
         }
-    }
-
-    /// The partitions whose records are waited for.
-    pub(crate) fn partitions(&self) -> impl Iterator<Item = &Partition> {
-        self.positions.iter().filter_map(|position| match position {
-            Position::Records(partition, _) => Some(&**partition),
-            Position::LogStart(..) | Position::Metadata(_) => None,
-        })
     }
 
     /// Tells the log that somebody waits, though nobody polls this yet.

@@ -6,6 +6,7 @@
 use tailwater_security::{Operation, ResourceType};
 use tailwater_wire::{ApiKey, Request, Response};
 
+use crate::connection::Begins;
 use crate::handlers;
 use crate::router::RequestContext;
 use crate::shard::Shard;
@@ -23,17 +24,6 @@ pub(crate) struct Api {
 
 /// Operations, each with the kind of resource that it is done with.
 pub(crate) type Needs = &'static [(Operation, ResourceType)];
-
-/// When a request may begin on its connection, and how long it may take.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Begins {
-    /// When all before it are answered.
-    Alone,
-    /// The same; then it waits for something to happen, and is forgotten when its client goes.
-    AloneAndParks,
-    /// While earlier ones of its kind are in flight.
-    Overlapping,
-}
 
 /// Whether an answer may be large, and so is made in its turn: see `large_replies`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

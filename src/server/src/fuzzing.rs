@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 
-use crate::connection::{ByteSource, Control, FrameReader, scratch};
+use crate::connection::{ByteSource, Control, FrameReader, Resources, scratch};
 use crate::limits::READ_STEP_BYTES;
 use crate::request_memory::RequestMemory;
 
@@ -44,7 +44,12 @@ pub async fn frames(
     let source = Chunks(RefCell::new(chunks.into()));
     let memory = RequestMemory::new(memory_bytes);
     let control = Rc::new(Control::new(None));
-    let mut reader = FrameReader::new(source, memory.clone(), scratch(), frame_bytes_max, control);
+    let resources = Resources {
+        request_memory: memory.clone(),
+        scratch: scratch(),
+        request_bytes_max: frame_bytes_max,
+    };
+    let mut reader = FrameReader::new(source, resources, control);
     let mut frames = Vec::new();
     let ended = loop {
         match reader.next().await {

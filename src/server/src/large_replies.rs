@@ -62,7 +62,6 @@ impl LargeReplies {
         lags: bool,
     ) {
         let answer = match request {
-            Request::UnsupportedApiVersions => Answer::Small,
             Request::Metadata(request) if metadata::creates(shard, request) => Answer::FromOthers,
             _ => Api::of(context.header.api).answer,
         };

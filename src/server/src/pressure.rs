@@ -332,6 +332,7 @@ mod tests {
             // For most of that time it had been ready, and this much has come.
             control
                 .holding
+                .reading
                 .look(FRAME_STILL_MAX * 2 - FRAME_LOOK_INTERVAL);
             reading.passed(LINE_PROGRESS_BYTES);
             reading.begin();
@@ -339,7 +340,7 @@ mod tests {
             assert_eq!(reading.stands_still(ever), Some(FRAME_LOOK_INTERVAL));
             // The same with next to nothing, and then it looks whenever it is to.
             sleep(FRAME_STILL_MAX).await;
-            control.holding.look(FRAME_STILL_MAX);
+            control.holding.reading.look(FRAME_STILL_MAX);
             reading.passed(1);
             looks(&control);
             sleep(FRAME_LOOK_INTERVAL * 2).await;

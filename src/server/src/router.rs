@@ -5,10 +5,11 @@ use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 
-use bytes::Bytes;
-use futures_util::future::Either;
+use futures_util::FutureExt;
 use tailwater_broker::fetch::HeldReply;
+use tailwater_broker::produce::Produce;
 use tailwater_shards::now;
 use tailwater_wire::messages::SaslAuthenticateRequest;
 use tailwater_wire::{
@@ -16,12 +17,11 @@ use tailwater_wire::{
 };
 
 use crate::admission::Admission;
-use crate::apis::{Api, Begins, dispatch};
-use crate::connection::{Begun, Control, Decoded, Ending, Reply, Service, Transport};
-use crate::handlers::produce::Producing;
+use crate::apis::{Api, dispatch};
+use crate::connection::{Begins, Control, Ending, Exchange, Frame, Reply, Service, Transport};
+
 use crate::handlers::{self, sasl_authenticate};
 use crate::limits::LOGIN_MAX;
-use crate::request_memory::Charge;
 use crate::security::{Access, Login, Usage};
 use crate::shard::Shard;
 use crate::stages::Stages;
@@ -113,30 +113,25 @@ pub(crate) struct RequestContext {
 impl RequestContext {
     /// The reply, which takes the admission along. `held` is the answer's memory. Without an answer the
     /// connection ends.
-    pub(crate) fn reply(
-        &self,
-        answer: Option<Encoded>,
-        held: Option<HeldReply>,
-        stages: Stages,
-    ) -> Reply {
+    pub(crate) fn reply(&self, answer: Option<Encoded>, held: Option<HeldReply>) -> Reply {
         let mut admission = self.admission.take();
         admission.answered(held);
         Reply {
             then_close: answer.is_none(),
-            answer,
+            answer: answer.unwrap_or_default(),
             admission,
-            stages,
             whose: None,
         }
     }
 }
 
-/// A decoded request. It stays in one place on its way, and a produce until it is answered.
+/// What the router keeps of a request.
 pub(crate) struct Incoming {
     pub(crate) context: RequestContext,
-    pub(crate) body: Request,
-    /// Of a produce that the broker has.
-    pub(crate) producing: Option<Producing>,
+    /// Until its handler takes it; of a produce, until it is answered.
+    pub(crate) body: Option<Request>,
+    /// Of a produce that has begun.
+    pub(crate) produce: Option<Produce>,
 }
 
 /// One connection's way to the handlers.
@@ -157,105 +152,97 @@ impl Router {
 }
 
 impl Service for Router {
-    type Request = Box<Incoming>;
+    type Request = Incoming;
 
-    fn decode(&self, bytes: Bytes, charge: Charge) -> Result<Decoded<Box<Incoming>>, Ending> {
-        if self.session.login.expects_bare_message() {
-            return Ok(self.bare_message(bytes, charge));
-        }
-        let frame_bytes = bytes.len();
-        let RequestFrame {
-            header,
-            client_id,
-            body,
-        } = RequestFrame::decode(bytes)?;
-        self.session.login.admit(header.api)?;
-        let body = Request::decode(&header, body)?;
+    fn decode(&self, frame: Frame) -> Result<Box<Exchange<Incoming>>, Ending> {
+        let (session, frame_bytes) = (&self.session, frame.bytes.len());
+        let (header, client_id, body) = if session.login.expects_bare_message() {
+            // A message of a login that came without a request around it: as if it had one.
+            let body = SaslAuthenticateRequest::default().with_auth_bytes(frame.bytes);
+            (
+                sasl_authenticate::BARE,
+                None,
+                Request::SaslAuthenticate(body),
+            )
+        } else {
+            let read = RequestFrame::decode(&frame.bytes)?;
+            session.login.admit(read.header.api)?;
+            let client_id = session.client_id(read.client_id.as_deref());
+            (
+                read.header,
+                client_id,
+                Request::decode(&read.header, read.body)?,
+            )
+        };
+        // The room first, so that the parts are written where they stay.
+        let room = Box::new_uninit();
         let context = RequestContext {
             header,
-            client_id: self.session.client_id(client_id.as_deref()),
-            session: Rc::clone(&self.session),
+            client_id,
+            session: Rc::clone(session),
             frame_bytes,
-            admission: RefCell::new(Admission::new(charge)),
+            admission: RefCell::new(Admission::new(frame.charge)),
         };
-        let begins = Api::of(header.api).begins;
-        Ok(Decoded {
-            overlaps: begins == Begins::Overlapping,
-            parks: begins == Begins::AloneAndParks,
-            request: Box::new(Incoming {
-                context,
-                body,
-                producing: None,
-            }),
-        })
+        let request = Incoming {
+            context,
+            body: Some(body),
+            produce: None,
+        };
+        let stages = Stages::new(header.api, frame.began, frame.read);
+        let exchange = Exchange::new(request, Api::of(header.api).begins, frame_bytes, stages);
+        Ok(Box::write(room, exchange))
     }
 
-    async fn begin(&self, request: Box<Incoming>, mut stages: Stages) -> Begun {
-        stages.api = Some(request.context.header.api);
-        match &request.body {
-            Request::Produce(_) => match handlers::produce::begin(&self.shard, request, stages) {
-                Either::Left(begun) => begun,
-                Either::Right(beginning) => beginning.await,
-            },
-            // Boxed, so that a connection's own future stays small.
-            _ => Begun::Ready(Box::new(Box::pin(self.answer(request, stages)).await)),
+    fn begin(&self, exchange: &mut Exchange<Incoming>) -> bool {
+        handlers::produce::begin(&self.shard, &mut exchange.request)
+    }
+
+    async fn go_on(&self, exchange: &mut Exchange<Incoming>) {
+        let (request, stages) = (&mut exchange.request, &mut exchange.stages);
+        if let Some(produce) = &mut request.produce {
+            return produce.submit().await;
         }
+        let (shard, context) = (&self.shard, &request.context);
+        // Each in a box of its own size: that of a fetch stays while it is parked.
+        let lags = || self.transport.lags();
+        exchange.reply = match request.body.take().expect("a request begins once") {
+            Request::Fetch(body) => {
+                handlers::fetch::handle(shard, context, body, &lags, stages).boxed_local()
+            }
+            body @ (Request::SaslHandshake(_) | Request::SaslAuthenticate(_)) => {
+                sasl_authenticate::login(shard, context, body, stages).boxed_local()
+            }
+            body => self.answer(context, body, stages).boxed_local(),
+        }
+        .await;
+    }
+
+    fn poll_reply(&self, exchange: &mut Exchange<Incoming>, cx: &mut Context<'_>) -> Poll<()> {
+        handlers::produce::poll_reply(&self.shard, exchange, cx)
     }
 }
 
 impl Router {
-    /// A message of a login that came without a request around it: as if it had one.
-    fn bare_message(&self, message: Bytes, charge: Charge) -> Decoded<Box<Incoming>> {
-        let context = RequestContext {
-            header: sasl_authenticate::BARE,
-            client_id: None,
-            session: Rc::clone(&self.session),
-            frame_bytes: message.len(),
-            admission: RefCell::new(Admission::new(charge)),
-        };
-        let body = SaslAuthenticateRequest::default().with_auth_bytes(message);
-        Decoded {
-            overlaps: false,
-            parks: false,
-            request: Box::new(Incoming {
-                context,
-                body: Request::SaslAuthenticate(body),
-                producing: None,
-            }),
+    /// The way of a request whose handler stands in the table of APIs.
+    async fn answer(&self, context: &RequestContext, body: Request, stages: &mut Stages) -> Reply {
+        let (header, large) = (&context.header, &self.shard.large_replies);
+        if matches!(body, Request::UnsupportedApiVersions) {
+            return context.reply(handlers::api_versions::unsupported(header), None);
         }
-    }
-
-    async fn answer(&self, request: Box<Incoming>, mut stages: Stages) -> Reply {
-        let Incoming { context, body, .. } = *request;
-        let header = context.header;
         let lags = || self.transport.lags();
-        let (encoded, held) = match body {
-            Request::UnsupportedApiVersions => (handlers::api_versions::unsupported(&header), None),
-            Request::SaslHandshake(_) | Request::SaslAuthenticate(_) => {
-                return handlers::sasl_authenticate::login(&self.shard, &context, body, stages)
-                    .await;
-            }
-            Request::Fetch(body) => {
-                handlers::fetch::handle(&self.shard, &context, body, &lags, &mut stages).await
-            }
-            body => {
-                let large = &self.shard.large_replies;
-                large.turn(&self.shard, &context, &body, lags()).await;
-                let mut response = dispatch(&self.shard, &context, body).await;
-                stages.stamp_done();
-                match context.hold_up(&self.shard, None) {
-                    0 => {}
-                    wait_ms => response.throttle(wait_ms),
-                }
-                large.turn_when_there(&context, lags()).await;
-                let encoded = encode(&header, response);
-                let bytes = encoded.as_ref().map_or(0, |encoded| encoded.total_bytes);
-                (encoded, large.charge(bytes, lags()).await)
-            }
-        };
-        let mut reply = context.reply(encoded, held, stages);
+        large.turn(&self.shard, context, &body, lags()).await;
+        let mut response = dispatch(&self.shard, context, body).await;
+        stages.stamp_done();
+        match context.hold_up(&self.shard, None) {
+            0 => {}
+            wait_ms => response.throttle(wait_ms),
+        }
+        large.turn_when_there(context, lags()).await;
+        let encoded = encode(header, response);
+        let bytes = encoded.as_ref().map_or(0, |encoded| encoded.total_bytes);
+        let mut reply = context.reply(encoded, large.charge(bytes, lags()).await);
         if Api::of(header.api).begins != Begins::AloneAndParks {
-            reply.whose = Whose::of(&context, &stages, String::new);
+            reply.whose = Whose::of(context, stages, String::new);
         }
         reply
     }

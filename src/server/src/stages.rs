@@ -35,26 +35,26 @@ pub struct Stages {
 }
 
 impl Stages {
-    /// For a frame that has just arrived, and that began to at `began`, if that was before.
-    pub(crate) fn read_now(began: Option<Instant>) -> Self {
-        let read_ns = now().as_nanos();
+    /// Of a frame that began to arrive, and had arrived, then. Until they are stamped, decoding and its turn take no time.
+    pub(crate) fn new(api: ApiKey, began: Instant, read: Instant) -> Self {
+        let read_ns = read.as_nanos();
         Self {
-            began_ns: began.map_or(read_ns, Instant::as_nanos),
+            api: Some(api),
+            began_ns: began.as_nanos(),
             read_ns,
+            decoded_ns: read_ns,
+            begun_ns: read_ns,
             ..Self::default()
         }
     }
 
     pub(crate) fn stamp_decoded(&mut self) {
         self.decoded_ns = now().as_nanos();
+        self.begun_ns = self.decoded_ns;
     }
 
-    /// With `at_once` the turn had come when the request was decoded.
-    pub(crate) fn stamp_begun(&mut self, at_once: bool) {
-        self.begun_ns = match at_once {
-            true => self.decoded_ns,
-            false => now().as_nanos(),
-        };
+    pub(crate) fn stamp_begun(&mut self) {
+        self.begun_ns = now().as_nanos();
     }
 
     pub(crate) fn stamp_done(&mut self) {

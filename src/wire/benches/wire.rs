@@ -54,7 +54,8 @@ fn produce(partitions: usize, record_bytes: usize) {
     measure(
         &format!("produce decode, {partitions} x {record_bytes} B"),
         || {
-            let decoded = RequestFrame::decode(black_box(frame.clone())).unwrap();
+            let whole = black_box(frame.clone());
+            let decoded = RequestFrame::decode(&whole).unwrap();
             let request = Request::decode(&decoded.header, decoded.body).unwrap();
             let Request::Produce(request) = &request else {
                 panic!("a produce request")
@@ -103,7 +104,8 @@ fn metadata(names: usize) {
     }
     let frame = frame.freeze();
     measure(&format!("metadata skim and decode, {names} names"), || {
-        let decoded = RequestFrame::decode(black_box(frame.clone())).unwrap();
+        let whole = black_box(frame.clone());
+        let decoded = RequestFrame::decode(&whole).unwrap();
         black_box(Request::decode(&decoded.header, decoded.body).unwrap());
     });
 }

@@ -1,11 +1,12 @@
 //! The header before each request and each answer.
 
+use std::borrow::Cow;
+
 use bytes::{BufMut, Bytes, BytesMut};
-use kafka_protocol::protocol::StrBytes;
 
 use crate::api::ApiKey;
 use crate::error::WireError;
-use crate::primitives::{Lengths, Reader, sliced};
+use crate::primitives::{Lengths, Reader};
 
 /// What an answer needs to know of its request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,24 +21,23 @@ pub struct RequestHeader {
 
 /// A frame after its header was read.
 #[derive(Debug, Clone)]
-pub struct RequestFrame {
+pub struct RequestFrame<'a> {
     /// What the answer needs.
     pub header: RequestHeader,
-    /// The client's name for itself: a slice of the frame, which lives as long as this does.
-    /// Invalid UTF-8 is replaced as Java does it.
-    pub client_id: Option<StrBytes>,
+    /// The client's name for itself. Invalid UTF-8 is replaced as Java does it.
+    pub client_id: Option<Cow<'a, str>>,
     /// The body: a slice of the frame.
     pub body: Bytes,
 }
 
-impl RequestFrame {
+impl<'a> RequestFrame<'a> {
     /// Reads the header of a frame.
     ///
     /// An unknown API or version is an error (Kafka closes the connection), except for a version
     /// of ApiVersions that is not served: that is to be answered.
-    pub fn decode(frame: Bytes) -> Result<RequestFrame, WireError> {
+    pub fn decode(frame: &'a Bytes) -> Result<Self, WireError> {
         // Only the client id is kept, as a slice: the header costs no memory of its own.
-        let mut reader = Reader::new(&frame, usize::MAX);
+        let mut reader = Reader::new(frame, usize::MAX);
         let api = ApiKey::try_from(reader.i16()?)?;
         let version = reader.i16()?;
         let correlation_id = reader.i32()?;
@@ -45,9 +45,7 @@ impl RequestFrame {
             return Err(WireError::UnsupportedVersion { api, version });
         }
         // Of a 16-bit length in every version of the header.
-        let client_id = reader
-            .nullable_str(Lengths::Fixed)?
-            .map(|id| sliced(&frame, id));
+        let client_id = reader.nullable_str(Lengths::Fixed)?;
         if api.is_flexible(version) {
             reader.tagged(|_, _| Ok(false))?;
         }
@@ -82,6 +80,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::StrBytes;
     use crate::testing::rows;
 
     fn frame(api_key: i16, version: i16, rest: &[u8]) -> Bytes {
@@ -106,7 +105,8 @@ mod tests {
                     .encode(&mut bytes, if api.is_flexible(version) { 2 } else { 1 })
                     .unwrap();
                 bytes.put_slice(b"body");
-                let frame = RequestFrame::decode(bytes.freeze()).unwrap();
+                let whole = bytes.freeze();
+                let frame = RequestFrame::decode(&whole).unwrap();
                 assert_eq!(
                     frame.header,
                     RequestHeader {
@@ -115,7 +115,7 @@ mod tests {
                         correlation_id: -5
                     }
                 );
-                assert_eq!(frame.client_id, client_id);
+                assert_eq!(frame.client_id.as_deref(), client_id.as_deref());
                 assert_eq!(frame.body, "body");
             }
         }
@@ -123,16 +123,18 @@ mod tests {
 
     #[test]
     fn a_client_id_that_is_not_utf8_is_repaired_and_one_of_negative_length_is_null() {
-        let decoded = RequestFrame::decode(frame(18, 0, b"\0\x02\xff\xfe")).unwrap();
+        let whole = frame(18, 0, b"\0\x02\xff\xfe");
+        let decoded = RequestFrame::decode(&whole).unwrap();
         assert_eq!(decoded.client_id.as_deref(), Some("\u{fffd}\u{fffd}"));
-        let decoded = RequestFrame::decode(frame(18, 0, b"\xff\xfb")).unwrap();
+        let whole = frame(18, 0, b"\xff\xfb");
+        let decoded = RequestFrame::decode(&whole).unwrap();
         assert_eq!(decoded.client_id, None);
     }
 
     #[test]
     fn unknown_apis_and_versions_are_refused_by_name() {
         let refused = |api_key, version| {
-            RequestFrame::decode(frame(api_key, version, b"\xff\xff\0")).unwrap_err()
+            RequestFrame::decode(&frame(api_key, version, b"\xff\xff\0")).unwrap_err()
         };
         assert_eq!(refused(999, 0), WireError::UnknownApi { api_key: 999 });
         assert_eq!(refused(-1, 0), WireError::UnknownApi { api_key: -1 });
@@ -152,24 +154,25 @@ mod tests {
     #[test]
     fn an_unknown_version_of_api_versions_is_no_error() {
         for version in [-1, 5, 99, i16::MAX] {
-            let decoded = RequestFrame::decode(frame(18, version, b"\xff\xff\0junk")).unwrap();
+            let whole = frame(18, version, b"\xff\xff\0junk");
+            let decoded = RequestFrame::decode(&whole).unwrap();
             assert_eq!(
                 (decoded.header.api, decoded.header.version),
                 (ApiKey::ApiVersions, version)
             );
         }
         // Its header is read by the rules of the newest version: as a broker, which closes here.
-        assert!(RequestFrame::decode(frame(18, 9, b"\xff\xff")).is_err());
+        assert!(RequestFrame::decode(&frame(18, 9, b"\xff\xff")).is_err());
     }
 
     proptest! {
         #[test]
         fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
-            let _ = RequestFrame::decode(Bytes::from(bytes.clone()));
+            let _ = RequestFrame::decode(&Bytes::from(bytes.clone()));
             for (api, version) in rows() {
                 let mut all = frame(api.key(), version, &[]).to_vec();
                 all.extend_from_slice(&bytes);
-                let _ = RequestFrame::decode(Bytes::from(all));
+                let _ = RequestFrame::decode(&Bytes::from(all));
             }
         }
     }

@@ -1,242 +1,218 @@
 //! The owner's side of a produce: idempotence, append, and the wait for what `acks` promises.
 
-use super::check::{Checked, Refused};
-use super::times::OwnerTimes;
-use super::{PartOutcome, ProduceRefusal, Produced};
+use super::check::Checked;
+use super::part::{OpenPart, Part};
+use super::{ProduceRefusal, ProduceTimes, Produced};
 use crate::broker::Inner;
 use crate::partition::{Acks, Partition};
 use crate::producer_state::Verdict;
 use crate::until::{Position, Until};
 use crate::{BrokerError, Parts};
-use futures_util::future::{FutureExt, LocalBoxFuture};
-use std::future::Future;
-use std::pin::Pin;
+use futures_util::future::FutureExt;
+use std::future::poll_fn;
 use std::rc::Rc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tailwater_shards::planted::{self, Planted};
-use tailwater_shards::{Counter, Instant, count, now, timeout, wall_clock_ms};
-use tailwater_storage::{StorageError, Sync, TopicPartition};
+use tailwater_shards::{Counter, Instant, ShardId, count, now, timeout, wall_clock_ms};
+use tailwater_storage::{StorageError, Sync};
 
-/// What a produce request has for the partitions of one owner.
+/// Parts of a produce. They go to their owner in this, and come back in it.
 #[derive(Debug)]
-pub(crate) struct AppendRequest {
-    pub(crate) acks: Acks,
-    pub(crate) timeout: Duration,
-    pub(crate) parts: Parts<AppendPart>,
+pub(crate) struct Share {
+    pub(super) acks: Acks,
+    pub(super) timeout: Duration,
+    pub(super) parts: Parts<Part>,
+    pub(super) times: ProduceTimes,
 }
 
-/// A batch for one partition; or one that was refused already, to learn the log start.
-#[derive(Debug)]
-pub(crate) struct AppendPart {
-    pub(crate) tp: TopicPartition,
-    /// Of a transactional batch: the coordinator has said that the partition belongs to its transaction.
-    pub(crate) place: Option<InTransaction>,
-    pub(crate) batch: Result<Checked, Box<ProduceRefusal>>,
+/// Whether the log takes batches now, and none queue for it.
+pub(super) fn has_room(broker: &Inner) -> bool {
+    broker.append_gate.available() > 0 && broker.storage.has_room()
 }
 
-/// The transaction of a batch.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct InTransaction {
-    /// Its number.
-    pub(crate) token: u64,
-    /// When its coordinator was asked, in Unix ms: it had not ended then.
-    pub(crate) asked_ms: i64,
-    /// Its client's epoch rises with each end, so that its sequences begin at 0.
-    pub(crate) begins_at_zero: bool,
-}
-
-/// What became of an owner's parts.
-#[derive(Debug)]
-pub(crate) struct AppendReply {
-    /// An outcome for each part.
-    pub(crate) outcomes: Parts<PartOutcome>,
-    pub(crate) times: OwnerTimes,
-}
-
-/// Batches that were handed to their owner. Ends when what `acks` promises holds.
-#[allow(
-    clippy::large_enum_variant,
-    reason = "nearly all are appended at once, and need no box then"
-)]
-pub(crate) enum Appending {
-    /// Their order is fixed.
-    Appended(Appended),
-    /// They queue for it.
-    Queued(LocalBoxFuture<'static, AppendReply>),
-}
-
-/// Batches whose order is fixed, and what their answer waits for.
-pub(crate) struct Appended {
-    outcomes: Parts<PartOutcome>,
-    until: Until,
-    times: OwnerTimes,
-}
-
-impl Future for Appending {
-    type Output = AppendReply;
-
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<AppendReply> {
-        match self.get_mut() {
-            Self::Appended(appended) => appended.poll(cx),
-            Self::Queued(queued) => queued.poll_unpin(cx),
+impl Share {
+    pub(super) fn new(acks: Acks, timeout: Duration) -> Self {
+        Self {
+            acks,
+            timeout,
+            parts: Parts::new(),
+            times: ProduceTimes::default(),
         }
     }
-}
 
-impl Appended {
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<AppendReply> {
-        let mut outcomes = std::mem::take(&mut self.outcomes);
-        if !self.until.positions.is_empty() {
-            let Poll::Ready(ended) = Pin::new(&mut self.until).poll(cx) else {
-                self.outcomes = outcomes;
-                return Poll::Pending;
-            };
-            self.times.done_ns = now().as_nanos();
-            self.times.commit = self.until.commit_times();
-            if let Err(error) = ended {
-                let refuse = |outcome: PartOutcome| outcome.and(Err(error.clone().into()));
-                outcomes = outcomes.into_iter().map(refuse).collect();
+    /// The parts that no owner has taken.
+    pub(super) fn open(&self) -> impl Iterator<Item = &OpenPart> {
+        self.parts.iter().filter_map(Part::open)
+    }
+
+    /// Refuses the open parts that `refusal` has an error for.
+    pub(super) fn refuse(&mut self, refusal: impl Fn(&OpenPart) -> Option<BrokerError>) {
+        for part in &mut self.parts {
+            if let Some(error) = part.open().and_then(&refusal) {
+                *part = Part::Done(Err(error.into()));
             }
-            // Who reads after this answer must see what it acknowledges.
-            self.until.partitions().for_each(Partition::advance);
         }
-        let times = self.times;
-        Poll::Ready(AppendReply { outcomes, times })
+    }
+
+    /// Moves an owner's open parts to a share of their own.
+    pub(super) fn split_off(&mut self, owner: ShardId) -> Box<Share> {
+        let mut share = Box::new(Share::new(self.acks, self.timeout));
+        for part in &mut self.parts {
+            if part.open().is_some_and(|open| open.owner == owner) {
+                share.parts.push(std::mem::replace(part, Part::Away(owner)));
+            }
+        }
+        share
+    }
+
+    /// Takes back what was split off; `None`: its owner has stopped. The times are those of the share that
+    /// was done last.
+    pub(super) fn merge(&mut self, owner: ShardId, mut back: Option<Box<Share>>) {
+        let is_away = |part: &&mut Part| matches!(part, Part::Away(at) if *at == owner);
+        for (index, part) in self.parts.iter_mut().filter(is_away).enumerate() {
+            match &mut back {
+                Some(back) => std::mem::swap(part, &mut back.parts[index]),
+                None => *part = Part::Done(Err(BrokerError::ShuttingDown.into())),
+            }
+        }
+        if let Some(back) = back.filter(|back| back.times.done_ns >= self.times.done_ns) {
+            self.times = back.times;
+        }
+    }
+
+    /// Appends at the owner, and waits for what `acks` promises. The first poll fixes the order.
+    ///
+    /// The log takes no more while its WAL is full. Then shares queue in their order, each for no
+    /// longer than its request's timeout.
+    pub(crate) async fn append(mut self: Box<Self>, broker: Rc<Inner>) -> Box<Self> {
+        self.times.taken_ns = now().as_nanos();
+        let mut turn = None;
+        if !has_room(&broker) {
+            count(Counter::WaitsForWalRoom);
+            let queued = timeout(self.timeout, async {
+                turn = Some(broker.append_gate.acquire(1).await);
+                broker.storage.room().await;
+            });
+            if Box::pin(queued).await.is_err() {
+                self.give_up(&broker);
+                return self;
+            }
+        }
+        let mut until = Until::new(&broker);
+        append_now(&mut self, &mut until, wall_clock_ms());
+        drop(turn);
+        poll_fn(|cx| self.poll_acknowledged(&mut until, cx)).await;
+        self
+    }
+
+    fn give_up(&mut self, broker: &Inner) {
+        tracing::debug!(acks = ?self.acks, "the log had no room within the request's timeout");
+        self.times = ProduceTimes::default();
+        self.refuse(|part| {
+            let partition = broker.partitions.borrow().find(part.tp);
+            if let (Ok(partition), Ok(batch)) = (partition, &part.batch) {
+                partition.producers().refused(&batch.header);
+            }
+            Some(BrokerError::RequestTimedOut)
+        });
+    }
+
+    /// Ready when what [`append_now`] has appended is as `acks` promises, or has been refused for want of that.
+    pub(super) fn poll_acknowledged(
+        &mut self,
+        until: &mut Until,
+        cx: &mut Context<'_>,
+    ) -> Poll<()> {
+        if until.positions.is_empty() {
+            return Poll::Ready(());
+        }
+        if let Err(error) = ready!(until.poll_unpin(cx)) {
+            for part in &mut self.parts {
+                if let Part::Done(outcome @ Ok(_)) = part {
+                    *outcome = Err(error.clone().into());
+                }
+            }
+        }
+        until.positions.clear();
+        self.times.done_ns = now().as_nanos();
+        self.times.commit = until.commit_times();
+        Poll::Ready(())
     }
 }
 
-/// Appends in the order of the calls: when this returns, every later call comes after.
+/// Appends the open parts that this shard owns, and tells `until` what to wait for.
 ///
-/// The log takes no more while its WAL is full. Then calls queue in their order, each for no
-/// longer than its request's timeout.
-pub(crate) fn append(broker: &Rc<Inner>, request: AppendRequest) -> Appending {
-    let taken_ns = now().as_nanos();
-    let free = broker.append_gate.try_acquire(1);
-    if free.is_some() && broker.storage.has_room() {
-        return Appending::Appended(append_now(broker, request, taken_ns));
-    }
-    drop(free);
-    count(Counter::WaitsForWalRoom);
-    // Polled once, so that it stands in line.
-    let mut queued = append_later(Rc::clone(broker), request, taken_ns).boxed_local();
-    match (&mut queued).now_or_never() {
-        Some(reply) => Appending::Queued(std::future::ready(reply).boxed_local()),
-        None => Appending::Queued(queued),
-    }
-}
-
-async fn append_later(broker: Rc<Inner>, request: AppendRequest, taken_ns: u64) -> AppendReply {
-    let (acks, wait_max) = (request.acks, request.timeout);
-    let header = |part: &AppendPart| part.batch.as_ref().ok().map(|batch| batch.header);
-    let queuing: Vec<_> = request.parts.iter().map(|p| (p.tp, header(p))).collect();
-    let queued = timeout(wait_max, async {
-        let _turn = broker.append_gate.acquire(1).await;
-        broker.storage.room().await;
-        append_now(&broker, request, taken_ns)
-    });
-    if let Ok(appended) = queued.await {
-        return Appending::Appended(appended).await;
-    }
-    tracing::debug!(
-        parts = queuing.len(),
-        ?acks,
-        "the log had no room within the request's timeout"
-    );
-    for (tp, header) in &queuing {
-        let partition = broker.partitions.borrow().find(*tp).ok();
-        if let (Some(partition), Some(header)) = (partition, header) {
-            partition.producers().refused(header);
-        }
-    }
-    let refused = || Err(BrokerError::RequestTimedOut.into());
-    AppendReply {
-        outcomes: queuing.iter().map(|_| refused()).collect(),
-        times: OwnerTimes::default(),
-    }
-}
-
 /// Never inlined: profiles count requests by the calls of this function.
 #[inline(never)]
-fn append_now(broker: &Rc<Inner>, request: AppendRequest, taken_ns: u64) -> Appended {
-    let AppendRequest {
-        acks,
-        timeout,
-        parts,
-    } = request;
+pub(super) fn append_now(share: &mut Share, until: &mut Until, now_ms: i64) {
     // A commit promises stable storage for all that was acknowledged in it, whatever its topics promise.
-    let is_transactional = parts.iter().any(|part| part.place.is_some());
+    let is_transactional = share.open().any(|part| part.transaction.is_some());
     let is_transactional = planted::twist(Planted::CachedNotSettled, is_transactional, |_| false);
-    let acks = if is_transactional && acks != Acks::None {
-        Acks::Durable
-    } else {
-        acks
+    until.acks = match share.acks {
+        Acks::Leader | Acks::All if is_transactional => Acks::Durable,
+        acks => acks,
     };
-    let now_ms = wall_clock_ms();
-    let due = Instant::from_nanos(taken_ns) + timeout;
-    let mut until = Until::new(broker, acks, Some(due));
-    let mut outcomes = Parts::with_capacity(parts.len());
-    let mut repeated = false;
-    for part in parts {
-        let partition = broker.partitions.borrow().find(part.tp);
-        let appended = partition
-            .map_err(Box::<ProduceRefusal>::from)
-            .and_then(|partition| append_part(broker, partition, part, now_ms));
-        outcomes.push(appended.map(|done| {
-            repeated |= done.repeated;
+    until.due = Some(Instant::from_nanos(share.times.taken_ns) + share.timeout);
+    // A new batch that has to be durable has its commit synced unasked. Of anything else the log is
+    // told at once: the first poll may come late, when the connection's earlier answers have left.
+    let mut tells_log = until.acks == Acks::Leader;
+    for part in &mut share.parts {
+        let open = match part {
+            Part::Open(open) if open.owner == until.broker.shard => open,
+            _ => continue,
+        };
+        let outcome = append_part(&until.broker, open, now_ms).map(|done| {
+            tells_log |= done.repeated || done.partition.write_caching();
             let early = done.repeated && planted::is(Planted::DuplicateAnsweredEarly);
-            if acks != Acks::None && !early {
-                until.positions.push(done.position);
+            if until.acks != Acks::None && !early {
+                until
+                    .positions
+                    .push(Position::Records(done.partition, done.end));
             }
             done.produced
-        }));
+        });
+        *part = Part::Done(outcome);
     }
-    if repeated || acks == Acks::Leader || until.partitions().any(Partition::write_caching) {
-        // A new batch that has to be durable has its commit synced unasked. Of anything else the log is
-        // told now: the first poll may come late, when the connection's earlier answers have left.
+    if tells_log {
         until.say_so();
     }
-    let appended_ns = now().as_nanos();
-    Appended {
-        outcomes,
-        until,
-        times: OwnerTimes {
-            taken_ns,
-            appended_ns,
-            done_ns: appended_ns,
-            ..OwnerTimes::default()
-        },
-    }
+    share.times.appended_ns = now().as_nanos();
+    share.times.done_ns = share.times.appended_ns;
 }
 
 /// A batch that the log has.
 struct Done {
     produced: Produced,
-    /// Where it ends.
-    position: Position,
+    partition: Rc<Partition>,
+    /// The offset after it.
+    end: i64,
     /// It had been appended before.
     repeated: bool,
 }
 
 fn append_part(
-    broker: &Rc<Inner>,
-    partition: Rc<Partition>,
-    part: AppendPart,
+    broker: &Inner,
+    part: &mut OpenPart,
     now_ms: i64,
 ) -> Result<Done, Box<ProduceRefusal>> {
+    let partition = broker.partitions.borrow().find(part.tp)?;
     partition.check_in_service()?;
     let with_log_start = |mut refusal: Box<ProduceRefusal>| {
         refusal.log_start_offset = partition.log_start();
         refusal
     };
-    let checked = part.batch.map_err(with_log_start)?;
+    let checked = part
+        .batch
+        .as_mut()
+        .map_err(|refusal| with_log_start(refusal.clone()))?;
     let verdict = if checked.header.has_producer_id() {
         let expiration_ms = broker.image().settings().producer_id_expiration_ms;
         let offset = partition.log().appended_end().0;
         let mut producers = partition.producers();
         let name = || partition.name();
         let verdict = producers.check(&checked.header, offset, &name, now_ms, expiration_ms);
-        let verdict = match (verdict, part.place) {
+        let verdict = match (verdict, part.transaction) {
             (Ok(Verdict::New), Some(place)) => producers
                 .check_transaction(&checked.header, place, offset, &name)
                 .map(|()| Verdict::New),
@@ -250,7 +226,7 @@ fn append_part(
     // A repeated batch is acknowledged by the condition of the first one.
     let (base_offset, last_offset, repeated) = match verdict {
         Verdict::New => {
-            let (base, last) = append_new(broker, &partition, &checked, now_ms)?;
+            let (base, last) = append_new(broker, &partition, checked, now_ms)?;
             (base, last, false)
         }
         Verdict::Duplicate {
@@ -263,19 +239,20 @@ fn append_part(
         log_append_time_ms: checked.log_append_time_ms,
         log_start_offset: partition.log_start(),
     };
-    let offset = last_offset + 1;
+
     Ok(Done {
         produced,
-        position: Position::Records(partition, offset),
+        partition,
+        end: last_offset + 1,
         repeated,
     })
 }
 
 /// Appends a batch; its first and last offset.
 fn append_new(
-    broker: &Rc<Inner>,
+    broker: &Inner,
     partition: &Partition,
-    checked: &Checked,
+    checked: &mut Checked,
     now_ms: i64,
 ) -> Result<(i64, i64), Box<ProduceRefusal>> {
     let sync = match partition.write_caching() {
@@ -285,7 +262,7 @@ fn append_new(
     let bytes = checked.batch.len();
     let appended = partition
         .log()
-        .append(checked.batch.clone(), &checked.header, sync)
+        .append(std::mem::take(&mut checked.batch), &checked.header, sync)
         .map_err(|error| {
             if matches!(error, StorageError::DiskFull) {
                 partition.producers().refused(&checked.header);
@@ -304,22 +281,4 @@ fn append_new(
     }
     partition.appended(appended.last_offset + 1, bytes);
     Ok((appended.base_offset, appended.last_offset))
-}
-
-impl AppendPart {
-    /// A batch that was refused before; the owner adds the log start where Kafka tells it.
-    pub(super) fn refused(
-        tp: TopicPartition,
-        refused: Refused,
-    ) -> Result<Self, Box<ProduceRefusal>> {
-        if refused.tells_log_start {
-            Ok(Self {
-                tp,
-                place: None,
-                batch: Err(refused.refusal),
-            })
-        } else {
-            Err(refused.refusal)
-        }
-    }
 }

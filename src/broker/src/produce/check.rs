@@ -32,7 +32,7 @@ pub(crate) struct Refused {
 
 /// What Kafka finds wrong with a batch before it looks at the request's acks.
 pub(crate) fn refusal_before_acks(
-    records: Option<&Bytes>,
+    batch: &[u8],
     topic: &Topic,
     partition: i32,
     zstd_allowed: bool,
@@ -42,15 +42,15 @@ pub(crate) fn refusal_before_acks(
         walk: Walk::HeaderOnly,
         ..rules(&topic.config, zstd_allowed)
     };
-    let batch = records.cloned().unwrap_or_default();
-    let error = validate(&batch, &rules, 0, workspace).err()?;
+
+    let error = validate(batch, &rules, 0, workspace).err()?;
     let refused = refusal(&error, topic, partition, &rules);
     refused.before_acks.then_some(refused.refusal)
 }
 
 /// Checks what a request has for one partition, and rewrites it where the topic asks for that.
 pub(crate) fn check(
-    records: Option<&Bytes>,
+    batch: Bytes,
     topic: &Topic,
     partition: i32,
     zstd_allowed: bool,
@@ -58,7 +58,7 @@ pub(crate) fn check(
     workspace: &mut Workspace,
 ) -> Result<Checked, Refused> {
     let rules = rules(&topic.config, zstd_allowed);
-    let batch = records.cloned().unwrap_or_default();
+
     let refuse = |error: &RecordError| refusal(error, topic, partition, &rules);
     let validated = validate(&batch, &rules, now_ms, workspace).map_err(|error| refuse(&error))?;
     let log_append_time_ms = if topic.config.log_append_time {

@@ -2,19 +2,19 @@
 
 mod append;
 mod check;
+mod part;
 mod submit;
-mod times;
+
 mod transactional;
 
-use crate::metadata::TopicTarget;
+use crate::BrokerError;
 use crate::transaction::ProducerTransaction;
-use crate::{BrokerError, Parts};
-use bytes::Bytes;
 use std::time::Duration;
+use tailwater_storage::CommitTimes;
 
-/// A Produce request.
+/// What a Produce request says of all its batches.
 #[derive(Debug)]
-pub struct ProduceRequest {
+pub struct ProduceTerms {
     /// As on the wire: -1 (all), 0 or 1; anything else is refused for each partition.
     pub acks: i16,
     /// zstd may be used: Produce from version 7 on.
@@ -25,28 +25,34 @@ pub struct ProduceRequest {
     pub transaction: Option<ProducerTransaction>,
     /// How long the acknowledgement may take.
     pub timeout: Duration,
-    /// The partitions, in the request's order.
-    pub parts: Parts<ProducePart>,
 }
 
-/// What a Produce request has for one partition.
-#[derive(Debug)]
-pub struct ProducePart {
-    /// The topic, already looked up.
-    pub topic: TopicTarget,
-    /// The partition's index.
-    pub partition: i32,
-    /// The records field as it stood in the frame: exactly one batch, or it is refused.
-    pub records: Option<Bytes>,
+impl ProduceTerms {
+    /// Those of a current client outside a transaction.
+    pub fn new(acks: i16, timeout: Duration) -> Self {
+        Self {
+            acks,
+            zstd_allowed: true,
+            internal_allowed: false,
+            transaction: None,
+            timeout,
+        }
+    }
 }
 
-/// The answer to a Produce request: one entry for each part, in the request's order.
-#[derive(Debug, Default)]
-pub struct ProduceOutcome {
-    /// One for each part.
-    pub parts: Parts<Result<Produced, Box<ProduceRefusal>>>,
-    /// Where the time went.
-    pub times: ProduceTimes,
+/// When batches passed each step at their owner, on the monotonic clock. Zeros where nothing was appended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ProduceTimes {
+    /// They were sent to another shard; 0 if they stayed here.
+    pub sent_ns: u64,
+    /// The owner took them.
+    pub taken_ns: u64,
+    /// They were appended in memory.
+    pub appended_ns: u64,
+    /// The commit that they waited for; zeros if they waited for none.
+    pub commit: CommitTimes,
+    /// What `acks` promises held at the owner.
+    pub done_ns: u64,
 }
 
 /// Where a batch went.
@@ -86,10 +92,9 @@ impl From<BrokerError> for Box<ProduceRefusal> {
     }
 }
 
-/// The outcome for one part.
-pub(crate) type PartOutcome = Result<Produced, Box<ProduceRefusal>>;
+/// What became of the batch for one partition.
+pub type PartOutcome = Result<Produced, Box<ProduceRefusal>>;
 
-pub(crate) use append::{AppendReply, AppendRequest, InTransaction, append};
-pub(crate) use submit::submit;
-pub use submit::{ProduceReply, Submitted};
-pub use times::ProduceTimes;
+pub(crate) use append::Share;
+pub(crate) use part::InTransaction;
+pub use submit::Produce;

@@ -1,320 +1,219 @@
-//! The connection's side of a produce: check, split by owner, hand over, gather.
+//! The connection's side of a produce: check, hand over to the owners, gather.
 
-#![allow(
-    clippy::async_yields_async,
-    reason = "the order is fixed first, and the reply awaited later"
-)]
-
-use super::append::{AppendPart, AppendReply, AppendRequest, Appending, append};
+use super::append::{Share, append_now, has_room};
 use super::check::{check, refusal_before_acks};
-use super::times::{OwnerTimes, ProduceTimes};
-use super::transactional;
-use super::{PartOutcome, ProduceOutcome, ProducePart, ProduceRequest};
+use super::part::{OpenPart, Part};
+use super::{PartOutcome, ProduceRefusal, ProduceTerms, ProduceTimes, transactional};
+use crate::BrokerError;
 use crate::broker::Inner;
 use crate::messages::{ShardReply, ShardRequest};
 use crate::metadata::{MetadataImage, Topic, TopicTarget};
 use crate::partition::Acks;
 use crate::reach::Reach;
-use crate::{BrokerError, Parts};
-use futures_util::future::{Either, FutureExt, LocalBoxFuture, Ready, ready};
-use std::future::Future;
-use std::pin::Pin;
+use crate::until::Until;
+use bytes::Bytes;
+use futures_util::future::{FutureExt, LocalBoxFuture};
+use std::future::{poll_fn, ready};
 use std::rc::Rc;
-use std::sync::Arc;
-use std::task::{Context, Poll};
-use std::time::Duration;
-use tailwater_shards::{ShardId, now, wall_clock_ms};
+use std::task::{Context, Poll, ready};
+use tailwater_shards::{ShardId, now, spawn, wall_clock_ms};
 use tailwater_storage::TopicPartition;
 
-/// The second stage of a produce: resolves when what `acks` promises holds. With acks=0 it
-/// resolves once each owner has taken or refused its batches; nothing is awaited of the disk.
-pub struct ProduceReply {
-    /// None for the parts whose owner has not answered.
-    outcomes: Parts<Option<PartOutcome>>,
-    times: ProduceTimes,
-    /// What this shard owns.
-    own: Option<Handed<Appending>>,
-    others: Vec<Handed<LocalBoxFuture<'static, AppendReply>>>,
+/// One Produce request, from its batches to their outcomes. It stays where its caller keeps it, who
+/// [adds](Self::add) the batches, [submits](Self::submit) them without waiting for anything between,
+/// [polls](Self::poll) to the end (also with acks=0), and reads the [outcomes](Self::outcomes).
+///
+/// With one partition that this shard owns it allocates nothing.
+pub struct Produce {
+    terms: ProduceTerms,
+    reach: Reach,
+    /// When it came, in Unix ms.
+    now_ms: i64,
+    /// All parts, in the request's order.
+    all: Share,
+    /// The wait of the parts that were appended where they stand.
+    until: Until,
+    /// The shares of the other parts.
+    away: Vec<(ShardId, ShareBack)>,
 }
 
-/// What was handed to one owner.
-struct Handed<F> {
-    /// Its parts' places in the request.
-    places: Parts<usize>,
-    /// When it was sent away from here; 0: it was not.
-    sent_ns: u64,
-    reply: F,
-}
+/// A share on its way back; `None`: its owner has stopped.
+type ShareBack = LocalBoxFuture<'static, Option<Box<Share>>>;
 
-impl<F: Future<Output = AppendReply> + Unpin> Handed<F> {
-    /// Whether it has answered: then the outcomes have their places.
-    fn poll(
-        &mut self,
-        cx: &mut Context<'_>,
-        outcomes: &mut [Option<PartOutcome>],
-        times: &mut ProduceTimes,
-    ) -> bool {
-        let Poll::Ready(reply) = Pin::new(&mut self.reply).poll(cx) else {
-            return false;
-        };
-        *times = times.later(self.sent_ns, reply.times);
-        let parts = reply.outcomes;
-        assert_eq!(
-            self.places.len(),
-            parts.len(),
-            "an owner answers every part"
-        );
-        for (place, part) in self.places.iter().zip(parts) {
-            outcomes[*place] = Some(part);
+impl Produce {
+    #[inline]
+    pub(crate) fn new(broker: &Rc<Inner>, reach: Reach, terms: ProduceTerms) -> Self {
+        // With acks that do not exist, no part gets as far as to wait.
+        let acks = acks_of(terms.acks).unwrap_or(Acks::None);
+        Self {
+            now_ms: wall_clock_ms(),
+            all: Share::new(acks, terms.timeout),
+            until: Until::new(broker),
+            away: Vec::new(),
+            terms,
+            reach,
         }
-        true
     }
-}
 
-impl Future for ProduceReply {
-    type Output = ProduceOutcome;
+    /// Checks what the request has for one partition: exactly one batch, or it is refused.
+    pub fn add(&mut self, topic: TopicTarget, partition: i32, records: Bytes) {
+        let part = match self.check(topic, partition, records) {
+            Ok(open) => Part::Open(open),
+            Err(refusal) => Part::Done(Err(refusal)),
+        };
+        self.all.parts.push(part);
+    }
 
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<ProduceOutcome> {
-        let Self {
-            outcomes,
-            times,
-            own,
-            others,
-        } = self.get_mut();
-        if let Some(handed) = own
-            && handed.poll(cx, outcomes, times)
+    /// [`Self::submit`], if that has nothing to wait for or to send. `false`: nothing was done.
+    pub fn try_submit(&mut self) -> bool {
+        let broker = &self.until.broker;
+        let is_plain =
+            |part: &OpenPart| part.owner == broker.shard && part.transactional_producer().is_none();
+        let at_once = self.all.open().all(is_plain) && has_room(broker);
+        if at_once {
+            self.append_here(self.now_ms);
+        }
+        at_once
+    }
+
+    /// The ordered stage: when it is over, later produces come after this one in every partition. It may wait for
+    /// a transaction's coordinator and for room in the mesh. One message goes to each other owner.
+    pub async fn submit(&mut self) {
+        let broker = Rc::clone(&self.until.broker);
+        if self
+            .all
+            .open()
+            .any(|part| part.transactional_producer().is_some())
         {
-            *own = None;
+            let transaction = self.terms.transaction.as_ref();
+            Box::pin(transactional::join_first(
+                &broker,
+                transaction,
+                &mut self.all,
+            ))
+            .await;
         }
-        others.retain_mut(|handed| !handed.poll(cx, outcomes, times));
-        if own.is_some() || !others.is_empty() {
-            return Poll::Pending;
+        if self.all.open().any(|part| part.owner == broker.shard) {
+            match has_room(&broker) {
+                true => self.append_here(wall_clock_ms()),
+                false => self.queue_here(&broker),
+            }
         }
-        let parts = std::mem::take(outcomes).into_iter();
-        Poll::Ready(ProduceOutcome {
-            parts: parts
-                .map(|part| part.expect("every part has an outcome"))
-                .collect(),
-            times: *times,
+        let next_owner = |all: &Share| all.open().next().map(|part| part.owner);
+        while let Some(owner) = next_owner(&self.all) {
+            let mut share = self.all.split_off(owner);
+            share.times.sent_ns = now().as_nanos();
+            let reply = broker.send(owner, ShardRequest::Append(share)).await;
+            let back = reply.map(|reply| match reply {
+                Ok(ShardReply::Appended(share)) => Some(share),
+                _ => None,
+            });
+            self.away.push((owner, back.boxed_local()));
+        }
+    }
+
+    /// Ready when what `acks` promises holds: with acks=0, once each owner has taken or refused its batches.
+    pub fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        // First, while no other owner's outcome is among the parts: a failure of this wait is not theirs.
+        ready!(self.all.poll_acknowledged(&mut self.until, cx));
+        while let Some((owner, back)) = self.away.last_mut() {
+            self.all.merge(*owner, ready!(back.poll_unpin(cx)));
+            self.away.pop();
+        }
+        Poll::Ready(())
+    }
+
+    /// One for each part, in the order in which they were added.
+    ///
+    /// # Panics
+    /// Before [`Self::poll`] was ready.
+    pub fn outcomes(&self) -> impl Iterator<Item = &PartOutcome> {
+        assert!(self.until.positions.is_empty(), "the wait is over");
+        self.all.parts.iter().map(|part| match part {
+            Part::Done(outcome) => outcome,
+            Part::Open(_) | Part::Away(_) => unreachable!("every owner has answered"),
+        })
+    }
+
+    /// Polls to the end, and gives the outcomes.
+    pub async fn answered(mut self) -> Vec<PartOutcome> {
+        poll_fn(|cx| self.poll(cx)).await;
+        self.outcomes().cloned().collect()
+    }
+
+    /// Those of the owner that was done last.
+    pub fn times(&self) -> ProduceTimes {
+        self.all.times
+    }
+
+    fn append_here(&mut self, now_ms: i64) {
+        self.all.times.taken_ns = now().as_nanos();
+        append_now(&mut self.all, &mut self.until, now_ms);
+    }
+
+    /// Puts this shard's parts in line for room in the log. A task keeps their place: the caller may not poll
+    /// for long, and all others would wait behind it.
+    fn queue_here(&mut self, broker: &Rc<Inner>) {
+        let share = self.all.split_off(broker.shard);
+        let mut queued = Box::pin(share.append(Rc::clone(broker)));
+        let back = match (&mut queued).now_or_never() {
+            Some(share) => ready(Some(share)).boxed_local(),
+            None => spawn("queued append", queued).map(Result::ok).boxed_local(),
+        };
+        self.away.push((broker.shard, back));
+    }
+
+    #[inline]
+    fn check(
+        &self,
+        topic: TopicTarget,
+        index: i32,
+        records: Bytes,
+    ) -> Result<OpenPart, Box<ProduceRefusal>> {
+        let broker = &self.until.broker;
+        let (acks, zstd_allowed) = (self.terms.acks, self.terms.zstd_allowed);
+        let image = broker.image();
+        let topic = topic_of(&image, topic, index)?;
+        let workspace = &mut broker.workspace.borrow_mut();
+        if acks_of(acks).is_none() {
+            let before = refusal_before_acks(&records, topic, index, zstd_allowed, workspace);
+            return Err(before.unwrap_or(BrokerError::InvalidRequiredAcks { acks }.into()));
+        }
+        if topic.is_internal() && !self.terms.internal_allowed {
+            let sentence = format!("Cannot append to internal topic {}", topic.name);
+            return Err(BrokerError::InvalidTopic(sentence).into());
+        }
+        topic.check_own()?;
+        let tp = TopicPartition::new(topic.id, index);
+        if !self.reach.covers_partition(broker, tp) {
+            return Err(BrokerError::NotLeaderOrFollower.into());
+        }
+        let batch = match check(records, topic, index, zstd_allowed, self.now_ms, workspace) {
+            Ok(checked) => Ok(checked),
+            Err(refused) if refused.tells_log_start => Err(refused.refusal),
+            Err(refused) => return Err(refused.refusal),
+        };
+        Ok(OpenPart {
+            owner: broker.owner(tp),
+            tp,
+            transaction: None,
+            batch,
         })
     }
 }
 
-/// The parts of one owner, with their places in the request.
-pub(super) struct Share {
-    pub(super) owner: ShardId,
-    pub(super) places: Parts<usize>,
-    pub(super) parts: Parts<AppendPart>,
-}
-
-/// The ordered stage of a produce: over already, or waiting for room in the mesh.
-pub type Submitted = Either<Ready<ProduceReply>, LocalBoxFuture<'static, ProduceReply>>;
-
-/// The ordered stage. One message goes to each other owner, whatever the number of partitions. Without any
-/// it is over when this returns: what it works with lies on the stack, which is warm, and not in the
-/// connection's future.
-pub(crate) fn submit(broker: &Rc<Inner>, reach: Reach, request: ProduceRequest) -> Submitted {
-    let mut reply = ProduceReply {
-        outcomes: Parts::new(),
-        times: ProduceTimes::default(),
-        own: None,
-        others: Vec::new(),
-    };
-    let Some(acks) = acks_of(request.acks) else {
-        reply.outcomes = refuse_acks(broker, &request);
-        return Either::Left(ready(reply));
-    };
-    let terms = (acks, request.timeout);
-    let (outcomes, mut shares) = check_and_split(broker, reach, &request);
-    reply.outcomes = outcomes;
-    if transactional::are_in(&shares) {
-        let broker = Rc::clone(broker);
-        let joined = async move {
-            let transaction = request.transaction.as_ref();
-            let outcomes = &mut reply.outcomes;
-            transactional::join_first(&broker, transaction, &mut shares, outcomes).await;
-            match hand_over(&broker, reply, shares, terms) {
-                Either::Left(submitted) => submitted.into_inner(),
-                Either::Right(submitting) => submitting.await,
-            }
-        };
-        return Either::Right(joined.boxed_local());
-    }
-    drop(request);
-    hand_over(broker, reply, shares, terms)
-}
-
-/// Hands each owner its share. Without any other owner it is over when this returns.
-fn hand_over(
-    broker: &Rc<Inner>,
-    mut reply: ProduceReply,
-    shares: Parts<Share>,
-    (acks, timeout): (Acks, Duration),
-) -> Submitted {
-    let request = move |parts| AppendRequest {
-        acks,
-        timeout,
-        parts,
-    };
-    let mut others = Vec::new();
-    for share in shares {
-        if share.owner != broker.shard {
-            others.push(share);
-            continue;
-        }
-        reply.own = Some(Handed {
-            places: share.places,
-            sent_ns: 0,
-            reply: append(broker, request(share.parts)),
-        });
-    }
-    if others.is_empty() {
-        return Either::Left(ready(reply));
-    }
-    let broker = Rc::clone(broker);
-    let sends = async move {
-        for share in others {
-            reply.others.push(Handed {
-                places: share.places,
-                sent_ns: now().as_nanos(),
-                reply: send(&broker, share.owner, request(share.parts)).await,
-            });
-        }
-        reply
-    };
-    Either::Right(sends.boxed_local())
-}
-
-/// Hands a share to another shard; its place there is fixed when this returns.
-async fn send(
-    broker: &Rc<Inner>,
-    owner: ShardId,
-    request: AppendRequest,
-) -> LocalBoxFuture<'static, AppendReply> {
-    let count = request.parts.len();
-    let request = ShardRequest::Append(Box::new(request));
-    let reply = broker.send(owner, request).await;
-    async move {
-        match reply.await {
-            Ok(ShardReply::Appended(appended)) => *appended,
-            _ => AppendReply {
-                outcomes: (0..count)
-                    .map(|_| Err(BrokerError::ShuttingDown.into()))
-                    .collect(),
-                times: OwnerTimes::default(),
-            },
-        }
-    }
-    .boxed_local()
-}
-
-/// The outcomes of a request whose acks do not exist: what Kafka finds before it looks at them comes
-/// before that.
-fn refuse_acks(broker: &Rc<Inner>, request: &ProduceRequest) -> Parts<Option<PartOutcome>> {
-    let image = broker.image();
-    let mut workspace = broker.workspace.borrow_mut();
-    let mut refuse = |part: &ProducePart| {
-        let (index, zstd_allowed) = (part.partition, request.zstd_allowed);
-        let topic = match topic_of(&image, part) {
-            Ok(topic) => topic,
-            Err(error) => return Err(error.into()),
-        };
-        let records = part.records.as_ref();
-        let before = refusal_before_acks(records, topic, index, zstd_allowed, &mut workspace);
-        Err(before.unwrap_or(BrokerError::InvalidRequiredAcks { acks: request.acks }.into()))
-    };
-    let parts = request.parts.iter();
-    parts.map(|part| Some(refuse(part))).collect()
-}
-
-/// The topic of a part, if it has that partition.
-fn topic_of<'a>(
-    image: &'a MetadataImage,
-    part: &ProducePart,
-) -> Result<&'a Arc<Topic>, BrokerError> {
-    let id = match part.topic {
+/// The topic, if it has that partition.
+fn topic_of(image: &MetadataImage, topic: TopicTarget, index: i32) -> Result<&Topic, BrokerError> {
+    let id = match topic {
         TopicTarget::Known(id) => id,
         TopicTarget::UnknownName => return Err(BrokerError::UnknownTopicOrPartition),
         TopicTarget::UnknownId => return Err(BrokerError::UnknownTopicId),
         TopicTarget::Denied => return Err(BrokerError::TopicDenied),
         TopicTarget::DeniedTransaction => return Err(BrokerError::NoTransactionalId),
     };
-    image
-        .topic_by_id(id)
-        .filter(|topic| (0..topic.partitions).contains(&part.partition))
-        .ok_or(BrokerError::UnknownTopicOrPartition)
-}
-
-/// Checks every batch, in the request's order, and sorts them by owner. Outcomes are set for those
-/// that go no further.
-fn check_and_split(
-    broker: &Rc<Inner>,
-    reach: Reach,
-    request: &ProduceRequest,
-) -> (Parts<Option<PartOutcome>>, Parts<Share>) {
-    let image = broker.image();
-    let now_ms = wall_clock_ms();
-    let mut outcomes = Parts::with_capacity(request.parts.len());
-    let mut shares: Parts<Share> = Parts::new();
-    for (place, part) in request.parts.iter().enumerate() {
-        match check_part(broker, reach, &image, part, request, now_ms) {
-            Err(refusal) => outcomes.push(Some(Err(refusal))),
-            Ok(part) => {
-                outcomes.push(None);
-                let owner = broker.owner(part.tp);
-                let at = shares
-                    .iter()
-                    .position(|share| share.owner == owner)
-                    .unwrap_or_else(|| {
-                        shares.push(Share {
-                            owner,
-                            places: Parts::new(),
-                            parts: Parts::new(),
-                        });
-                        shares.len() - 1
-                    });
-                shares[at].places.push(place);
-                shares[at].parts.push(part);
-            }
-        }
-    }
-    (outcomes, shares)
-}
-
-fn check_part(
-    broker: &Rc<Inner>,
-    reach: Reach,
-    image: &MetadataImage,
-    part: &ProducePart,
-    request: &ProduceRequest,
-    now_ms: i64,
-) -> Result<AppendPart, Box<super::ProduceRefusal>> {
-    let topic = topic_of(image, part)?;
-    if topic.is_internal() && !request.internal_allowed {
-        let sentence = format!("Cannot append to internal topic {}", topic.name);
-        return Err(BrokerError::InvalidTopic(sentence).into());
-    }
-    topic.check_own()?;
-    let zstd_allowed = request.zstd_allowed;
-    let tp = TopicPartition::new(topic.id, part.partition);
-    if !reach.covers_partition(broker, tp) {
-        return Err(BrokerError::NotLeaderOrFollower.into());
-    }
-    let mut workspace = broker.workspace.borrow_mut();
-    match check(
-        part.records.as_ref(),
-        topic,
-        part.partition,
-        zstd_allowed,
-        now_ms,
-        &mut workspace,
-    ) {
-        Ok(checked) => Ok(AppendPart {
-            tp,
-            place: None,
-            batch: Ok(checked),
-        }),
-        Err(refused) => AppendPart::refused(tp, refused),
+    match image.topic_by_id(id) {
+        Some(topic) if (0..topic.partitions).contains(&index) => Ok(topic),
+        _ => Err(BrokerError::UnknownTopicOrPartition),
     }
 }
 

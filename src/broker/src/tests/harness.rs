@@ -5,7 +5,7 @@ use crate::fetch::{FetchOutcome, FetchPartition, FetchRequest};
 use crate::metadata::{CreateTopic, MetadataState, TopicKey, TopicTarget};
 use crate::nodes::Nodes;
 use crate::offsets::{Isolation, OffsetFound, OffsetQuery};
-use crate::produce::{ProduceOutcome, ProducePart, ProduceRequest, Produced};
+use crate::produce::{PartOutcome, Produce, ProduceTerms, Produced};
 use crate::reach::Reach;
 use crate::{
     Broker, BrokerConfig, BrokerError, BrokerMeshEnds, BrokerSeed, BrokerSettings, broker_mesh,
@@ -245,7 +245,7 @@ impl Machine {
         batch: Bytes,
     ) -> Result<Produced, Box<crate::produce::ProduceRefusal>> {
         let call = self.begin_produce(shard, topic, acks, vec![(partition, batch)]);
-        self.finish(call).parts.remove(0)
+        self.finish(call).remove(0)
     }
 
     /// Begins to produce a batch to each of some partitions.
@@ -255,12 +255,12 @@ impl Machine {
         topic: &str,
         acks: i16,
         batches: Vec<(i32, Bytes)>,
-    ) -> Call<ProduceOutcome> {
+    ) -> Call<Vec<PartOutcome>> {
         let topic = topic.to_owned();
         self.begin(shard, move |broker| async move {
             let topic = broker.image().resolve_name(&topic);
             let request = produce_request(topic, acks, batches);
-            broker.submit_produce(request).await.await
+            request.answered(&broker).await
         })
     }
 
@@ -307,23 +307,31 @@ impl Machine {
     }
 }
 
+/// Batches for partitions of one topic.
+pub(super) struct ProduceRequest {
+    pub(super) terms: ProduceTerms,
+    batches: Vec<(TopicTarget, i32, Bytes)>,
+}
+
+impl ProduceRequest {
+    pub(super) async fn submit(self, broker: &Broker) -> Produce {
+        broker.submit_produce(self.terms, self.batches).await
+    }
+
+    pub(super) async fn answered(self, broker: &Broker) -> Vec<PartOutcome> {
+        self.submit(broker).await.answered().await
+    }
+}
+
 pub(super) fn produce_request(
     topic: TopicTarget,
     acks: i16,
     batches: Vec<(i32, Bytes)>,
 ) -> ProduceRequest {
-    let part = |(partition, batch)| ProducePart {
-        topic,
-        partition,
-        records: Some(batch),
-    };
+    let part = |(partition, batch)| (topic, partition, batch);
     ProduceRequest {
-        acks,
-        zstd_allowed: true,
-        internal_allowed: false,
-        transaction: None,
-        timeout: SECOND,
-        parts: batches.into_iter().map(part).collect(),
+        terms: ProduceTerms::new(acks, SECOND),
+        batches: batches.into_iter().map(part).collect(),
     }
 }
 

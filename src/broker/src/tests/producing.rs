@@ -24,7 +24,7 @@ fn one_request_reaches_partitions_of_every_shard_from_any_shard() {
             .enumerate()
             .map(|(index, value)| (i32::try_from(index).unwrap(), batch(&[value])));
         let call = machine.begin_produce(shard, "t", -1, batches.collect());
-        for part in machine.finish(call).parts {
+        for part in machine.finish(call) {
             assert_eq!(part.unwrap().base_offset, i64::from(shard));
         }
     }
@@ -62,15 +62,16 @@ fn produces_of_one_caller_keep_their_order_while_none_is_acknowledged() {
                 .map(|partition| (partition, batch(&[&value])))
                 .collect();
             replies.push(
-                broker
-                    .submit_produce(produce_request(topic, -1, batches))
-                    .await,
+                produce_request(topic, -1, batches)
+                    .submit(&broker)
+                    .await
+                    .answered(),
             );
         }
         futures_util::future::join_all(replies).await
     });
     for (count, outcome) in calls.into_iter().enumerate() {
-        for part in outcome.parts {
+        for part in outcome {
             assert_eq!(part.unwrap().base_offset, i64::try_from(count).unwrap());
         }
     }
@@ -89,11 +90,8 @@ fn a_repeated_batch_gets_the_first_offset_also_while_the_first_is_on_its_way() {
         let send = || idempotent_batch(7, 0, sequence, &["a", "b"]);
         let first = machine.begin_produce(0, "t", acks, vec![(0, send())]);
         let second = machine.begin_produce(1, "t", acks, vec![(0, send())]);
-        let first = machine.finish(first).parts.remove(0).unwrap().base_offset;
-        assert_eq!(
-            machine.finish(second).parts.remove(0).unwrap().base_offset,
-            first
-        );
+        let first = machine.finish(first).remove(0).unwrap().base_offset;
+        assert_eq!(machine.finish(second).remove(0).unwrap().base_offset, first);
         assert_eq!(
             machine
                 .produce(1, "t", 0, acks, send())
@@ -179,13 +177,12 @@ fn what_has_no_partition_or_asks_for_other_acks_is_refused_in_kafkas_order() {
         code::UNKNOWN_TOPIC_OR_PARTITION
     );
     let by_unknown_id = machine.on(0, move |broker| async move {
-        broker
-            .submit_produce(produce_request(TopicTarget::UnknownId, -1, vec![(0, good)]))
-            .await
+        produce_request(TopicTarget::UnknownId, -1, vec![(0, good)])
+            .answered(&broker)
             .await
     });
     assert_eq!(
-        code_of(by_unknown_id.parts.into_iter().next().unwrap()),
+        code_of(by_unknown_id.into_iter().next().unwrap()),
         code::UNKNOWN_TOPIC_ID
     );
     assert_eq!(machine.list_offset("t", 0, -1).unwrap().offset, 0);
@@ -254,7 +251,6 @@ fn one_bad_part_spoils_no_other() {
     );
     let codes: Vec<i16> = machine
         .finish(call)
-        .parts
         .into_iter()
         .map(|part| part.map_or_else(|refusal| refusal.error.code(), |_| 0))
         .collect();
@@ -304,7 +300,7 @@ fn without_acks_the_answer_waits_for_the_owner_and_not_for_the_disk() {
     let begun = machine.sim.now();
     let call = machine.begin_produce(0, "t", 0, vec![(0, batch(&["a"])), (1, batch(&["b"]))]);
     let completed = machine.sim.io_counts().completed;
-    assert!(machine.finish(call).parts.iter().all(Result::is_ok));
+    assert!(machine.finish(call).iter().all(Result::is_ok));
     assert_eq!(
         machine.sim.io_counts().completed,
         completed,
@@ -347,7 +343,7 @@ fn an_answer_after_the_end_of_write_caching_is_durable() {
     });
     outcome[0].1.as_ref().unwrap();
     assert!(!produced.is_done(), "its write takes half a second");
-    for part in machine.finish(produced).parts {
+    for part in machine.finish(produced) {
         part.unwrap();
     }
     // Only what is durable is visible now.
@@ -433,4 +429,21 @@ fn a_slow_disk_makes_a_produce_time_out_and_its_records_stay_in_order() {
         .unwrap();
     assert_eq!(again.base_offset, 0);
     assert_eq!(machine.values("t", 0, 0), ["a"]);
+}
+
+#[test]
+fn a_produce_in_line_for_the_log_holds_up_no_other_while_nobody_polls_it() {
+    let mut machine = Machine::new(15, 1);
+    machine.create("t", 1, &[]);
+    let last = machine.on(0, |broker| async move {
+        let topic = broker.image().resolve_name("t");
+        let request = || produce_request(topic, -1, vec![(0, batch(&[&"x".repeat(100_000)]))]);
+        // As those of a connection whose client takes no answers.
+        let mut unpolled = Vec::new();
+        while broker.inner.append_gate.available() > 0 {
+            unpolled.push(request().submit(&broker).await);
+        }
+        (request().answered(&broker).await.remove(0), unpolled.len())
+    });
+    assert_eq!(last.0.unwrap().base_offset, i64::try_from(last.1).unwrap());
 }

@@ -92,7 +92,7 @@ fn a_request_costs_one_message_each_way_for_each_other_shard() {
     let cost = sent_by(&mut machine, |machine| {
         let call = machine.begin_produce(0, "t", -1, batches());
         let outcome = machine.finish(call);
-        assert!(outcome.parts.iter().all(Result::is_ok));
+        assert!(outcome.iter().all(Result::is_ok));
     });
     assert_eq!(cost, once, "produce");
     let cost = sent_by(&mut machine, |machine| {
@@ -163,9 +163,9 @@ fn records_on_a_shards_own_port_are_that_shards_and_nothing_crosses() {
         let outcome = machine.on(shard, |broker| async move {
             let topic = broker.image().resolve_name("t");
             let request = produce_request(topic, -1, batches());
-            broker.direct().submit_produce(request).await.await
+            request.answered(&broker.direct()).await
         });
-        let parts = (0..).zip(&outcome.parts);
+        let parts = (0..).zip(&outcome);
         let codes = parts.map(|(index, part)| {
             let code = part.as_ref().map_or_else(|e| e.error.code(), |_| 0);
             (index, code)

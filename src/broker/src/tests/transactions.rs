@@ -88,8 +88,8 @@ impl Producer {
         machine.begin(0, move |broker| async move {
             let topic = broker.image().resolve_name("t");
             let mut request = produce_request(topic, -1, vec![(partition, batch)]);
-            request.transaction = Some(transaction);
-            broker.submit_produce(request).await.await.parts.remove(0)
+            request.terms.transaction = Some(transaction);
+            request.answered(&broker).await.remove(0)
         })
     }
 
@@ -312,8 +312,8 @@ fn push(machine: &mut Machine, producer: &mut Producer, key: &str, value: &str) 
     let outcome = machine.on(0, move |broker| async move {
         let topic = broker.image().resolve_name("t");
         let mut request = produce_request(topic, -1, vec![(0, batch)]);
-        request.transaction = Some(transaction);
-        broker.submit_produce(request).await.await.parts.remove(0)
+        request.terms.transaction = Some(transaction);
+        request.answered(&broker).await.remove(0)
     });
     outcome.unwrap();
 }
@@ -529,8 +529,8 @@ fn a_topic_deleted_in_the_middle_of_a_transaction_does_not_hang_it() {
         let topic = broker.image().resolve_name("gone");
         let batch = builder(&["x"]).producer(id, epoch, 0).transactional(true);
         let mut request = produce_request(topic, -1, vec![(0, batch.build())]);
-        request.transaction = Some(transaction);
-        broker.submit_produce(request).await.await.parts.remove(0)
+        request.terms.transaction = Some(transaction);
+        request.answered(&broker).await.remove(0)
     });
     joined.unwrap();
     machine.delete("gone").unwrap();

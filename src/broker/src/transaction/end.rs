@@ -21,7 +21,6 @@ use crate::BrokerError;
 use crate::broker::Inner;
 use crate::coordinator::{Coordinators, Hosted, Runtime};
 use crate::messages::{ShardReply, ShardRequest};
-use crate::partition::Acks;
 use crate::producer_state::TransactionEnd;
 
 use crate::until::{Position, Until};
@@ -181,7 +180,7 @@ pub(crate) async fn end_in(broker: &Rc<Inner>, ending: Ending) -> Ended {
 /// Ends a transaction in partitions of this shard: in the order of the calls. The outcomes come when the markers
 /// are durable.
 pub(crate) fn end_here(broker: &Rc<Inner>, ending: Ending) -> LocalBoxFuture<'static, Ended> {
-    let mut until = Until::new(broker, Acks::Durable, None);
+    let mut until = Until::new(broker);
     let mut ended = Vec::with_capacity(ending.tps.len());
     for tp in &ending.tps {
         ended.push(end_one(broker, *tp, &ending).map(|position| until.positions.push(position)));

@@ -108,16 +108,17 @@ impl Control {
         }
     }
 
-    /// So many bytes came.
-    pub(crate) fn came(&self, bytes: usize) {
+    /// So many bytes have just come; what time it is.
+    pub(crate) fn came(&self, bytes: usize) -> Instant {
         self.last_active.set(now());
         self.received.set(self.received.get() + bytes as u64);
+        self.last_active.get()
     }
 
-    /// So many requests have been answered at `at`; `sent` bytes have gone in all.
-    pub(crate) fn answered(&self, requests: usize, sent: usize, at: Instant) {
+    /// A request has been answered at `at`; `sent` bytes have gone in all.
+    pub(crate) fn answered(&self, sent: usize, at: Instant) {
         self.last_active.set(at);
-        self.requests.set(self.requests.get() + requests as u64);
+        self.requests.set(self.requests.get() + 1);
         self.sent.set(sent as u64);
     }
 

@@ -10,23 +10,28 @@
 //! times what has arrived of it, so an announced length takes no memory by itself.
 
 use std::cell::RefCell;
-use std::future::poll_fn;
+
 use std::io;
 use std::rc::Rc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use tailwater_shards::{Counter, count, now};
+use futures_util::future::{FutureExt, LocalBoxFuture};
+use tailwater_shards::{Counter, Instant, count, now};
 use tailwater_wire::WireError;
 use tailwater_wire::frame::{LENGTH_BYTES, parse_length};
 
-use super::{Control, Transport};
+use super::{Control, Resources, Transport};
 use crate::limits::{
     FRAME_FIRST_STEP_BYTES, FRAME_GROWTH_FACTOR, READ_STEP_BYTES, READ_STEP_UNCHARGED_BYTES,
     SMALL_FRAME_BYTES_MAX,
 };
 use crate::request_memory::{Charge, RequestMemory};
-use crate::stages::Stages;
+
+const _: () = assert!(
+    READ_STEP_BYTES <= SMALL_FRAME_BYTES_MAX,
+    "what one read brings of a frame fits its first buffer"
+);
 
 /// Where bytes come from.
 pub(crate) trait ByteSource {
@@ -53,7 +58,9 @@ pub(crate) fn scratch() -> Scratch {
 pub(crate) struct Frame {
     pub(crate) bytes: Bytes,
     pub(crate) charge: Charge,
-    pub(crate) stages: Stages,
+    /// When its length had come, and when all of it.
+    pub(crate) began: Instant,
+    pub(crate) read: Instant,
 }
 
 /// Why no more frames come from a stream. All of them close its connection.
@@ -74,240 +81,259 @@ pub(crate) enum FrameError {
 /// Reads one connection's frames.
 pub(crate) struct FrameReader<R> {
     source: R,
-    memory: RequestMemory,
-    scratch: Scratch,
-    frame_bytes_max: usize,
+    resources: Resources,
     control: Rc<Control>,
-    /// A small frame that was whole when it was read.
-    whole: Option<Vec<u8>>,
-    /// Bytes that arrived behind the last frame: at most [`READ_STEP_BYTES`].
-    ahead: Vec<u8>,
-    /// What they are charged, if they are more than [`READ_STEP_UNCHARGED_BYTES`].
-    ahead_charge: Option<Charge>,
-    /// How much of `ahead` has been used.
+    arriving: Option<Arriving>,
+    ahead: Ahead,
+}
+
+/// Bytes that arrived behind the last frame: at most [`READ_STEP_BYTES`] and a part of a length. An idle connection keeps no buffer.
+#[derive(Default)]
+struct Ahead {
+    bytes: Vec<u8>,
     used: usize,
+    /// If they are more than [`READ_STEP_UNCHARGED_BYTES`].
+    charge: Option<Charge>,
+}
+
+/// A frame that is not all there, or not charged yet.
+struct Arriving {
+    length: usize,
+    /// As long as the step that is being filled.
+    body: Vec<u8>,
+    arrived: usize,
+    began: Instant,
+    charge: Option<Charge>,
+    /// Its place in the line for memory.
+    charging: Option<LocalBoxFuture<'static, Charge>>,
 }
 
 impl<R: ByteSource> FrameReader<R> {
-    /// Reads from `source`, charging `memory`; `control` is told what comes, and what does not.
-    pub(crate) fn new(
-        source: R,
-        memory: RequestMemory,
-        scratch: Scratch,
-        frame_bytes_max: usize,
-        control: Rc<Control>,
-    ) -> Self {
+    /// Reads from `source`; `control` is told what comes, and what does not.
+    pub(crate) fn new(source: R, resources: Resources, control: Rc<Control>) -> Self {
         Self {
             source,
-            memory,
-            scratch,
-            frame_bytes_max,
+            resources,
             control,
-            whole: None,
-            ahead: Vec::new(),
-            ahead_charge: None,
-            used: 0,
+            arriving: None,
+            ahead: Ahead::default(),
         }
     }
 
     /// The next frame; `None` when the peer ended the stream between two.
-    pub(crate) async fn next(&mut self) -> Result<Option<Frame>, FrameError> {
-        while self.whole.is_none() && self.ahead_len() < LENGTH_BYTES {
-            if self.read_ahead().await? == 0 {
-                let arrived = self.ahead_len();
-                return if arrived == 0 {
-                    Ok(None)
-                } else {
-                    Err(FrameError::EndedInside { arrived })
-                };
+    pub(crate) fn poll_next(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Option<Frame>, FrameError>> {
+        while self.arriving.is_none() {
+            let arrived = self.ahead.bytes.len() - self.ahead.used;
+            let frame = if arrived >= LENGTH_BYTES {
+                self.begin_from_ahead()?
+            } else {
+                let scratch = Rc::clone(&self.resources.scratch);
+                let mut scratch = scratch.borrow_mut();
+                match (ready!(self.poll_step(cx, &mut scratch))?, arrived) {
+                    (0, 0) => return Poll::Ready(Ok(None)),
+                    (0, _) => return Poll::Ready(Err(FrameError::EndedInside { arrived })),
+                    (count, _) => self.take_in(&scratch[..count])?,
+                }
+            };
+            if frame.is_some() {
+                return Poll::Ready(Ok(frame));
             }
         }
-        if let Some(body) = self.whole.take() {
-            let charge = self.charge(body.len()).await;
-            return Ok(Some(Frame {
-                bytes: Bytes::from(body),
-                charge,
-                stages: Stages::read_now(None),
-            }));
+        self.poll_arriving(cx).map_ok(Some)
+    }
+
+    /// Gives back all that is held: no further frame is wanted.
+    pub(crate) fn forget(&mut self) {
+        (self.arriving, self.ahead) = (None, Ahead::default());
+        self.control.holding.reading.end();
+    }
+
+    /// The next frame, as a connection would read it.
+    #[cfg(any(test, feature = "fuzzing"))]
+    pub(crate) async fn next(&mut self) -> Result<Option<Frame>, FrameError> {
+        let next = std::future::poll_fn(|cx| self.poll_next(cx)).await;
+        next.inspect_err(|_| self.forget())
+    }
+
+    /// Reads once, between frames.
+    fn poll_step(&self, cx: &mut Context<'_>, scratch: &mut [u8]) -> Poll<io::Result<usize>> {
+        let step = match self
+            .resources
+            .request_memory
+            .has_room_ahead(READ_STEP_BYTES)
+        {
+            true => READ_STEP_BYTES,
+            false => READ_STEP_UNCHARGED_BYTES,
+        };
+        let polled = self.source.poll_read(cx, &mut scratch[..step]);
+        if polled.is_pending() && !self.ahead.bytes.is_empty() {
+            // A part of a length has come.
+            self.control.holding.reading.begin();
         }
-        let mut length = [0; LENGTH_BYTES];
-        self.take_ahead(&mut length);
-        let bytes_max = self.frame_bytes_max.min(self.control.frame_bytes_max.get());
-        let length = parse_length(length, bytes_max).map_err(|error| {
+        polled
+    }
+
+    /// Keeps what a read has brought. A frame at its front is copied once.
+    fn take_in(&mut self, mut came: &[u8]) -> Result<Option<Frame>, FrameError> {
+        let at = self.control.came(came.len());
+        let frame = match self.ahead.bytes.is_empty() {
+            true => self.begin(&mut came, at)?,
+            false => None,
+        };
+        if !came.is_empty() {
+            self.ahead.bytes.reserve_exact(came.len());
+            self.ahead.bytes.extend_from_slice(came);
+        }
+        if came.len() > READ_STEP_UNCHARGED_BYTES {
+            let memory = &self.resources.request_memory;
+            self.ahead.charge = memory.try_charge_ahead(came.len(), &self.control.holding);
+        }
+        Ok(frame)
+    }
+
+    fn begin_from_ahead(&mut self) -> Result<Option<Frame>, FrameError> {
+        let mut ahead = std::mem::take(&mut self.ahead);
+        let mut rest = &ahead.bytes[ahead.used..];
+        let frame = self.begin(&mut rest, now())?;
+        if rest.len() < LENGTH_BYTES {
+            self.ahead.bytes = rest.to_vec();
+        } else {
+            ahead.used = ahead.bytes.len() - rest.len();
+            self.ahead = ahead;
+        }
+        Ok(frame)
+    }
+
+    /// Takes a frame from the front of `bytes`, if they have its length. One that is not whole and charged at
+    /// once is left [`Arriving`].
+    fn begin(&mut self, bytes: &mut &[u8], began: Instant) -> Result<Option<Frame>, FrameError> {
+        let Some((&prefix, rest)) = bytes.split_first_chunk() else {
+            return Ok(None);
+        };
+        let (resources, control) = (&self.resources, &self.control);
+        let bytes_max = resources
+            .request_bytes_max
+            .min(control.frame_bytes_max.get());
+        let length = parse_length(prefix, bytes_max).map_err(|error| {
             count(Counter::ClosedBadRequest);
-            match length {
+            match prefix {
                 // The first record of a handshake.
                 [0x16, 0x03, ..] => FrameError::SpeaksTls,
                 _ => error.into(),
             }
         })?;
-        let began = (self.ahead_len() < length).then(now);
-        let (body, charge) = self.body(length).await?;
-        self.control.holding.reading.end();
-        Ok(Some(Frame {
-            bytes: Bytes::from(body),
-            charge,
-            stages: Stages::read_now(began),
-        }))
-    }
-
-    /// Reads a body of `length` bytes, growing its buffer as it arrives.
-    async fn body(&mut self, length: usize) -> Result<(Vec<u8>, Charge), FrameError> {
+        let (came, rest) = rest.split_at(length.min(rest.len()));
+        *bytes = rest;
+        if came.len() == length
+            && let Some(charge) = resources
+                .request_memory
+                .try_charge(length, &control.holding)
+        {
+            control.holding.reading.end();
+            return Ok(Some(Frame {
+                bytes: Bytes::copy_from_slice(came),
+                charge,
+                began,
+                read: began,
+            }));
+        }
         // What has come already counts as far as it may be kept before it is charged.
-        let first = self.ahead_len().saturating_mul(FRAME_GROWTH_FACTOR);
-        let first = first.clamp(FRAME_FIRST_STEP_BYTES, SMALL_FRAME_BYTES_MAX);
-        let mut capacity = length.min(first);
-        let mut body = vec![0; capacity];
-        let mut arrived = self.take_ahead(&mut body);
-        let mut charge = None;
+        let step =
+            (came.len() * FRAME_GROWTH_FACTOR).clamp(FRAME_FIRST_STEP_BYTES, SMALL_FRAME_BYTES_MAX);
+        let mut body = vec![0; length.min(step)];
+        body[..came.len()].copy_from_slice(came);
+        self.arriving = Some(Arriving {
+            length,
+            body,
+            arrived: came.len(),
+            began,
+            charge: None,
+            charging: None,
+        });
+        Ok(None)
+    }
+
+    /// Reads the rest of a frame, growing its buffer as it arrives.
+    fn poll_arriving(&mut self, cx: &mut Context<'_>) -> Poll<Result<Frame, FrameError>> {
+        let frame = self.arriving.as_mut().expect("one has begun");
         loop {
-            self.fill(&mut body, arrived).await?;
-            if charge.is_none() && (capacity == length || capacity >= SMALL_FRAME_BYTES_MAX) {
-                charge = Some(self.charge(length).await);
+            ready!(frame.poll_fill(cx, &self.source, &self.control))?;
+            if frame.charge.is_none() && frame.arrived >= frame.length.min(SMALL_FRAME_BYTES_MAX) {
+                // A connection that waits for memory holds none that others wait for.
+                let charge = frame.poll_charge(cx, &self.resources.request_memory, &self.control);
+                self.ahead.charge.take_if(|_| charge.is_pending());
+                frame.charge = Some(ready!(charge));
             }
-            if capacity == length {
-                return Ok((
-                    body,
-                    charge.expect("charged when it is whole, at the latest"),
-                ));
+            if frame.arrived == frame.length {
+                break;
             }
-            arrived = capacity;
-            let grown = length.min(capacity.saturating_mul(FRAME_GROWTH_FACTOR));
-            capacity = match charge {
-                Some(_) => grown,
-                None => grown.min(SMALL_FRAME_BYTES_MAX),
-            };
-            body.reserve_exact(capacity - arrived);
-            body.resize(capacity, 0);
-            let (_, rest) = body.split_at_mut(arrived);
-            arrived += self.take_ahead(rest);
+            let most = frame
+                .charge
+                .as_ref()
+                .map_or(SMALL_FRAME_BYTES_MAX, |_| usize::MAX);
+            let grown = (frame.arrived * FRAME_GROWTH_FACTOR)
+                .min(frame.length)
+                .min(most);
+            frame.body.reserve_exact(grown - frame.arrived);
+            frame.body.resize(grown, 0);
         }
-    }
-
-    /// Memory for a whole frame. Its connection holds nothing that others wait for meanwhile: not
-    /// what is charged for bytes read ahead, nor a large frame behind a fetch that is parked.
-    async fn charge(&mut self, length: usize) -> Charge {
-        // From here the peer waits for us.
-        let holding = &self.control.holding;
-        holding.reading.end();
-        if length > SMALL_FRAME_BYTES_MAX {
-            let control = &self.control;
-            poll_fn(|_| match control.is_parked() {
-                true => Poll::Pending,
-                false => Poll::Ready(()),
-            })
-            .await;
-        }
-        if let Some(charge) = self.memory.try_charge(length, holding) {
-            return charge;
-        }
-        self.ahead_charge = None;
-        self.memory.charge(length, holding).await
-    }
-
-    /// Reads until `body`, of which so much has arrived, is full.
-    async fn fill(&mut self, body: &mut [u8], mut arrived: usize) -> Result<(), FrameError> {
-        while arrived < body.len() {
-            let (_, rest) = body.split_at_mut(arrived);
-            let reading = &self.control.holding.reading;
-            // What has come already is not waited for.
-            let read = poll_fn(|cx| {
-                let polled = self.source.poll_read(cx, rest);
-                if polled.is_pending() {
-                    reading.begin();
-                }
-                polled
-            });
-            let count = read.await?;
-            if count == 0 {
-                return Err(FrameError::EndedInside { arrived });
-            }
-            self.control.came(count);
-            self.control.holding.reading.passed(count);
-            arrived += count;
-        }
-        Ok(())
-    }
-
-    fn ahead_len(&self) -> usize {
-        self.ahead.len() - self.used
-    }
-
-    /// Reads once into the shard's scratch buffer and keeps what came.
-    async fn read_ahead(&mut self) -> Result<usize, FrameError> {
-        // Fewer bytes than a length has, in a buffer of their size.
-        self.ahead = self.ahead.split_off(self.used);
-        self.ahead.shrink_to_fit();
-        self.used = 0;
-        let Self {
-            source,
-            memory,
-            scratch,
-            control,
-            frame_bytes_max,
-            whole,
-            ahead,
-            ahead_charge,
-            ..
-        } = self;
-        let count = poll_fn(|cx| {
-            let step = match memory.has_room_ahead(READ_STEP_BYTES) {
-                true => READ_STEP_BYTES,
-                false => READ_STEP_UNCHARGED_BYTES,
-            };
-            let mut scratch = scratch.borrow_mut();
-            let (into, _) = scratch.split_at_mut(step);
-            let polled = source.poll_read(cx, into);
-            if let Poll::Ready(Ok(count)) = polled {
-                let mut came = into.get(..count).unwrap_or_default();
-                if ahead.is_empty()
-                    && let Some((frame, rest)) = first_frame(came, *frame_bytes_max)
-                {
-                    *whole = Some(frame.to_vec());
-                    came = rest;
-                }
-                ahead.reserve_exact(came.len());
-                ahead.extend_from_slice(came);
-                *ahead_charge = match came.len() > READ_STEP_UNCHARGED_BYTES {
-                    true => memory.try_charge_ahead(came.len(), &control.holding),
-                    false => None,
-                };
-            }
-            if polled.is_pending() && !ahead.is_empty() {
-                // A part of a length has come.
-                control.holding.reading.begin();
-            }
-            polled
-        })
-        .await?;
-        self.control.came(count);
-        Ok(count)
-    }
-
-    /// Moves as many bytes as there are, up to what fits, and says how many.
-    fn take_ahead(&mut self, into: &mut [u8]) -> usize {
-        let (_, rest) = self.ahead.split_at(self.used);
-        let count = rest.len().min(into.len());
-        let (from, _) = rest.split_at(count);
-        let (to, _) = into.split_at_mut(count);
-        to.copy_from_slice(from);
-        self.used += count;
-        if self.ahead_len() == 0 {
-            // An idle connection keeps no buffer.
-            self.ahead = Vec::new();
-            self.ahead_charge = None;
-            self.used = 0;
-        }
-        count
+        self.control.holding.reading.end();
+        let frame = self.arriving.take().expect("one has begun");
+        Poll::Ready(Ok(Frame {
+            bytes: Bytes::from(frame.body),
+            charge: frame.charge.expect("charged when whole, at the latest"),
+            began: frame.began,
+            read: now(),
+        }))
     }
 }
 
-/// The frame that `bytes` begin with, without its length, and what is behind it; `None` if it is not
-/// all there, or cannot be.
-fn first_frame(bytes: &[u8], frame_bytes_max: usize) -> Option<(&[u8], &[u8])> {
-    let (prefix, rest) = bytes.split_first_chunk()?;
-    let length = parse_length(*prefix, frame_bytes_max).ok()?;
-    rest.split_at_checked(length)
+impl Arriving {
+    /// Reads until the step is full.
+    fn poll_fill(
+        &mut self,
+        cx: &mut Context<'_>,
+        source: &impl ByteSource,
+        control: &Control,
+    ) -> Poll<Result<(), FrameError>> {
+        while self.arrived < self.body.len() {
+            let arrived = self.arrived;
+            let Poll::Ready(count) = source.poll_read(cx, &mut self.body[arrived..])? else {
+                control.holding.reading.begin();
+                return Poll::Pending;
+            };
+            if count == 0 {
+                return Poll::Ready(Err(FrameError::EndedInside { arrived }));
+            }
+            control.came(count);
+            control.holding.reading.passed(count);
+            self.arrived += count;
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    /// Memory for the whole frame. A large one gets none behind a parked request, whose end has this polled again.
+    fn poll_charge(
+        &mut self,
+        cx: &mut Context<'_>,
+        memory: &RequestMemory,
+        control: &Control,
+    ) -> Poll<Charge> {
+        // From here the peer waits for us.
+        control.holding.reading.end();
+        let length = self.length;
+        if length > SMALL_FRAME_BYTES_MAX && control.is_parked() && self.charging.is_none() {
+            return Poll::Pending;
+        }
+        let charging = self.charging.get_or_insert_with(|| {
+            let (memory, holding) = (memory.clone(), Rc::clone(&control.holding));
+            async move { memory.charge(length, &holding).await }.boxed_local()
+        });
+        charging.poll_unpin(cx)
+    }
 }
 
 #[cfg(test)]

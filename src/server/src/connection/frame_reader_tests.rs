@@ -60,9 +60,11 @@ fn fixture(chunks: Vec<Vec<u8>>, ends: bool) -> Fixture {
     let control = Rc::new(Control::new(None));
     let frames = FrameReader::new(
         source,
-        memory.clone(),
-        scratch(),
-        FRAME_MAX,
+        Resources {
+            request_memory: memory.clone(),
+            scratch: scratch(),
+            request_bytes_max: FRAME_MAX,
+        },
         Rc::clone(&control),
     );
     Fixture {
@@ -101,7 +103,7 @@ fn what_is_read_ahead_is_charged_and_little_is_once_memory_is_short() {
             .memory
             .charge(MEMORY as usize / 2 + 1, &Rc::default())
             .await;
-        let ahead = |fixture: &Fixture| fixture.frames.ahead.capacity();
+        let ahead = |fixture: &Fixture| fixture.frames.ahead.bytes.capacity();
         while ahead(&fixture) > READ_STEP_UNCHARGED_BYTES {
             frames.push(fixture.frames.next().await.unwrap().unwrap());
         }
@@ -143,8 +145,9 @@ fn frames_are_the_same_wherever_the_stream_is_cut() {
             for body in &bodies {
                 let frame = frames.next().await.unwrap().unwrap();
                 assert_eq!(&frame.bytes[..], body);
-                let ahead = frames.ahead_charge.as_ref().map_or(0, Charge::bytes);
-                assert!(ahead >= frames.ahead_len() as u64 || frames.ahead_len() <= 4_096);
+                let ahead = frames.ahead.charge.as_ref().map_or(0, Charge::bytes);
+                let left = frames.ahead.bytes.len() - frames.ahead.used;
+                assert!(ahead >= left as u64 || left <= 4_096);
                 assert_eq!(
                     MEMORY - memory.available(),
                     body.len() as u64 + ahead,
@@ -325,7 +328,12 @@ fn frames_never_wait_for_what_is_charged_for_bytes_read_ahead() {
                 offered_max: Rc::default(),
             };
             let control = Rc::new(Control::new(None));
-            let mut frames = FrameReader::new(source, memory, scratch(), large, control);
+            let resources = Resources {
+                request_memory: memory,
+                scratch: scratch(),
+                request_bytes_max: large,
+            };
+            let mut frames = FrameReader::new(source, resources, control);
             async move {
                 let mut bytes = 0;
                 while let Some(frame) = frames.next().await.unwrap() {

@@ -12,7 +12,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use tailwater_shards::{Instant, now};
+use tailwater_shards::{Instant, now, stood_in_line};
 
 use crate::limits::{LINE_PROGRESS_BYTES, SEEN_MAX, SLOW_PROGRESS_BYTES};
 use crate::request_memory::{POOLS, Pool};
@@ -147,9 +147,12 @@ impl Holding {
         waits.any(|waits| waits.may_stand_still(at, least))
     }
 
-    /// The connection looks at its socket, for which it had been ready for so long.
-    pub(crate) fn look(&self, line: Duration) {
-        self.reading.look(line);
-        self.writing.look(line);
+    /// The connection looks at its socket.
+    pub(crate) fn look(&self) {
+        if self.reading.0.get().is_some() || self.writing.0.get().is_some() {
+            let line = stood_in_line();
+            self.reading.look(line);
+            self.writing.look(line);
+        }
     }
 }

@@ -1,103 +1,60 @@
 //! What is admitted, and in which order replies leave.
 
-use std::cell::Cell;
-use std::future::poll_fn;
-use std::rc::Rc;
-
 use super::*;
+use crate::connection::Begins::{self, Alone, Overlapping};
+use crate::stages::Stages;
 
-/// A reply that can be told from others by its first stamp.
-fn reply(number: u64) -> Reply {
-    let stages = Stages {
-        read_ns: number,
-        ..Stages::default()
-    };
-    Reply {
-        answer: None,
-        admission: Default::default(),
-        then_close: false,
-        stages,
-        whose: None,
-    }
+fn exchange(number: usize, begins: Begins, bytes: usize) -> Box<Exchange<usize>> {
+    Box::new(Exchange::new(number, begins, bytes, Stages::default()))
 }
 
-fn waiting(number: u64, durable: &Rc<Cell<bool>>) -> Begun {
-    let durable = Rc::clone(durable);
-    Begun::Waiting(Box::pin(poll_fn(move |_| {
-        if durable.get() {
-            Poll::Ready(reply(number))
-        } else {
-            Poll::Pending
-        }
-    })))
-}
-
-fn ready(in_flight: &mut InFlight) -> Vec<u64> {
-    let mut out = Vec::new();
-    let mut cx = Context::from_waker(std::task::Waker::noop());
-    let polled = in_flight.poll_ready(&mut cx, &mut out);
-    assert_eq!(polled.is_ready(), !out.is_empty());
-    out.iter().map(|reply| reply.stages.read_ns).collect()
+/// The requests that leave when these are durable.
+fn answered(in_flight: &mut InFlight<usize>, durable: &[usize]) -> Vec<usize> {
+    let polled = in_flight.poll_ready(|exchange| match durable.contains(&exchange.request) {
+        true => Poll::Ready(()),
+        false => Poll::Pending,
+    });
+    assert_eq!(polled.is_ready(), in_flight.replies().len() > 0);
+    std::iter::from_fn(|| Some(in_flight.pop_answered()?.request)).collect()
 }
 
 #[test]
 fn a_reply_waits_for_all_before_it() {
-    let (first, second) = (Rc::new(Cell::new(false)), Rc::new(Cell::new(false)));
     let mut in_flight = InFlight::default();
-    in_flight.push(waiting(1, &first), 10);
-    in_flight.push(waiting(2, &second), 10);
-    in_flight.push(Begun::Ready(Box::new(reply(3))), 10);
-    second.set(true);
-    assert!(ready(&mut in_flight).is_empty());
-    first.set(true);
-    assert_eq!(ready(&mut in_flight), [1, 2, 3]);
-    in_flight.answered();
+    (1..=3).for_each(|number| in_flight.push(exchange(number, Overlapping, 10)));
+    assert!(answered(&mut in_flight, &[2, 3]).is_empty());
+    assert_eq!(answered(&mut in_flight, &[1, 2, 3]), [1, 2, 3]);
     assert!(in_flight.is_empty());
 }
 
 #[test]
 fn only_overlapping_requests_begin_while_others_are_in_flight() {
-    let mut in_flight = InFlight::default();
-    assert!(in_flight.admits(false, 10));
-    in_flight.push(Begun::Ready(Box::new(reply(1))), 10);
-    assert!(in_flight.admits(true, 10));
-    assert!(!in_flight.admits(false, 10));
-    // A reply that has been taken is not answered before it has left.
-    assert_eq!(ready(&mut in_flight), [1]);
-    assert!(!in_flight.admits(false, 10));
-    in_flight.answered();
-    assert!(in_flight.admits(false, 10));
+    let (mut in_flight, alone) = (InFlight::default(), exchange(2, Alone, 10));
+    in_flight.push(exchange(1, Alone, 10));
+    assert!(in_flight.admits(&exchange(2, Overlapping, 10)) && !in_flight.admits(&alone));
+    // A reply that is ready is not answered before it has left.
+    assert!(in_flight.poll_ready(|_| Poll::Ready(())).is_ready());
+    assert!(!in_flight.admits(&alone));
+    in_flight.pop_answered();
+    assert!(in_flight.admits(&alone));
 }
 
 #[test]
 fn the_number_in_flight_is_bounded() {
-    let durable = Rc::default();
-    let mut in_flight = InFlight::default();
-    for number in 0..IN_FLIGHT_COUNT_MAX {
-        assert!(in_flight.admits(true, 1));
-        in_flight.push(waiting(number as u64, &durable), 1);
-    }
-    assert!(!in_flight.admits(true, 1));
-    durable.set(true);
-    assert_eq!(
-        ready(&mut in_flight).len(),
-        REPLIES_PER_WRITE_MAX.min(IN_FLIGHT_COUNT_MAX)
-    );
-    in_flight.answered();
-    assert!(in_flight.admits(true, 1));
+    let (mut in_flight, one_more) = (InFlight::default(), exchange(0, Overlapping, 1));
+    (0..IN_FLIGHT_COUNT_MAX).for_each(|number| in_flight.push(exchange(number, Overlapping, 1)));
+    assert!(!in_flight.admits(&one_more));
+    assert_eq!(answered(&mut in_flight, &[0]), [0]);
+    assert!(in_flight.admits(&one_more));
 }
 
 #[test]
 fn the_bytes_in_flight_are_bounded_but_one_request_always_fits() {
-    let durable = Rc::default();
-    let mut in_flight = InFlight::default();
-    assert!(in_flight.admits(true, 10 * IN_FLIGHT_BYTES_MAX));
-    in_flight.push(waiting(1, &durable), IN_FLIGHT_BYTES_MAX - 10);
-    assert!(in_flight.admits(true, 10));
-    assert!(!in_flight.admits(true, 11));
-    in_flight.push(waiting(2, &durable), 10);
-    durable.set(true);
-    assert_eq!(ready(&mut in_flight), [1, 2]);
-    in_flight.answered();
-    assert!(in_flight.admits(true, 11));
+    let (mut in_flight, of) = (InFlight::default(), |bytes| exchange(1, Overlapping, bytes));
+    assert!(in_flight.admits(&of(10 * IN_FLIGHT_BYTES_MAX)));
+    in_flight.push(of(IN_FLIGHT_BYTES_MAX - 10));
+    assert!(in_flight.admits(&of(10)) && !in_flight.admits(&of(11)));
+    in_flight.push(exchange(2, Overlapping, 10));
+    assert_eq!(answered(&mut in_flight, &[1]), [1]);
+    assert!(in_flight.admits(&of(11)));
 }

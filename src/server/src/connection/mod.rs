@@ -3,72 +3,63 @@
 //! Owns the socket and the order of its requests. It must not know what an API does: a
 //! [`Service`] decodes a frame, begins a request and says what becomes of it.
 //!
-//! One task drives three parts over one shared [`Link`]: *reading* takes one frame ahead,
-//! *beginning* is the ordered stage, *writing* sends replies. The parts wait for each other with
-//! [`Link::until`], which needs no wakers: whoever changes what another part may wait for leaves word
-//! in its [`News`], and the task polls that part again before it sleeps.
+//! A connection is a state machine with three steps: *reading* takes one frame ahead, *beginning* is the
+//! ordered stage, *writing* sends replies. A request passes them as one [`Exchange`], which never moves.
 //!
 //! Invariants: request n has finished its ordered stage before n+1 begins its own; a request
 //! that does not overlap begins only when everything before it is answered; replies leave in the
 //! order of requests.
 
 mod control;
+mod exchange;
 mod frame_reader;
 mod holding;
 mod in_flight;
 mod send;
 mod transport;
 
-use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
-use std::pin::{Pin, pin};
 use std::rc::Rc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
-use bytes::Bytes;
-use tailwater_shards::{Counter, Instant, now, poll_max, sleep, stood_in_line, wake_after_io};
+use futures_util::future::{FutureExt, LocalBoxFuture};
+use tailwater_shards::{Counter, Sleep, count, now, poll_max, sleep_until, wake_after_io};
 use tailwater_wire::WireError;
 
 pub(crate) use control::{Control, Order};
+pub(crate) use exchange::{Begins, Exchange, Reply};
 #[cfg(feature = "fuzzing")]
 pub(crate) use frame_reader::ByteSource;
 pub(crate) use frame_reader::{Frame, FrameError, FrameReader, Scratch, scratch};
 pub(crate) use holding::Holding;
-pub(crate) use in_flight::{Begun, InFlight, Reply};
-use send::Outlet;
+use in_flight::InFlight;
 pub(crate) use send::SendError;
+use send::Unsent;
 pub(crate) use transport::Transport;
 
 use crate::limits::{GONE_LOOK, ROUNDS_PER_POLL_MAX};
-use crate::request_memory::{Charge, RequestMemory};
+use crate::request_memory::RequestMemory;
 use crate::security::LoginError;
-use crate::stages::Stages;
-
-/// A request that a [`Service`] has decoded.
-pub(crate) struct Decoded<R> {
-    /// The request.
-    pub(crate) request: R,
-    /// Whether it may begin while earlier ones of its kind are in flight: Produce.
-    pub(crate) overlaps: bool,
-    /// Whether it waits for something to happen and is forgotten when its client goes: Fetch.
-    pub(crate) parks: bool,
-}
 
 /// What a connection does with its requests.
 pub(crate) trait Service {
-    /// A decoded request.
+    /// What it keeps of a request.
     type Request;
 
-    /// Decodes a frame's bytes. The request keeps what they cost for as long as it keeps anything of
-    /// them.
+    /// Decodes a frame. The request keeps the frame's charge for as long as it keeps any of its bytes.
     ///
     /// # Errors
     /// The connection is closed and says why.
-    fn decode(&self, bytes: Bytes, charge: Charge) -> Result<Decoded<Self::Request>, Ending>;
+    fn decode(&self, frame: Frame) -> Result<Box<Exchange<Self::Request>>, Ending>;
 
-    /// Carries a request through its ordered stage; for all but overlapping ones that is to its
-    /// answer. `stages` is stamped up to here.
-    fn begin(&self, request: Self::Request, stages: Stages) -> impl Future<Output = Begun>;
+    /// Begins a request's ordered stage; whether that is over.
+    fn begin(&self, exchange: &mut Exchange<Self::Request>) -> bool;
+
+    /// The rest of an ordered stage that [`Self::begin`] has not ended.
+    fn go_on(&self, exchange: &mut Exchange<Self::Request>) -> impl Future<Output = ()>;
+
+    /// Ready when a request whose ordered stage is over has its reply.
+    fn poll_reply(&self, exchange: &mut Exchange<Self::Request>, cx: &mut Context<'_>) -> Poll<()>;
 }
 
 /// Why a connection ended.
@@ -109,299 +100,245 @@ pub(crate) async fn serve<S: Service>(
     resources: Resources,
     service: &S,
 ) -> Ending {
-    let link = Rc::new(Link::new(transport, control));
-    let mut reading = pin!(read(&link, resources));
-    let mut beginning = pin!(begin(&link, service));
-    let mut writing = pin!(write(&link));
-    let mut reads = true;
-    let mut begins = true;
-    let mut rounds = |cx: &mut Context<'_>| {
-        link.control.register(cx);
-        if link.control.order() == Order::Close {
-            return Poll::Ready(Ending::Closed);
+    let frames = FrameReader::new(Rc::clone(&transport), resources, Rc::clone(&control));
+    let mut connection = Connection {
+        service,
+        transport: &transport,
+        control: &control,
+        frames,
+        next: None,
+        ordered: Ordered::Idle,
+        in_flight: InFlight::default(),
+        unsent: None,
+        ending: None,
+        may_read: true,
+        may_write: true,
+    };
+    poll_fn(|cx| control.timed(|| connection.poll(cx))).await
+}
+
+struct Connection<'a, S: Service> {
+    service: &'a S,
+    transport: &'a Transport,
+    control: &'a Control,
+    frames: FrameReader<Rc<Transport>>,
+    /// The frame read ahead.
+    next: Option<Frame>,
+    ordered: Ordered<'a, S::Request>,
+    in_flight: InFlight<S::Request>,
+    /// What the socket has not taken of the replies that are ready.
+    unsent: Option<Box<Unsent>>,
+    /// Why no further frame is read.
+    ending: Option<Ending>,
+    /// Whether the step has yet to be pending in this poll. The waker does not say which step it is for.
+    may_read: bool,
+    may_write: bool,
+}
+
+/// What the ordered stage does.
+enum Ordered<'a, R> {
+    /// It takes the next frame.
+    Idle,
+    /// It takes none for now: the client has used up a quota.
+    Muted(Sleep),
+    /// A request waits for those in flight.
+    Waits(Box<Exchange<R>>),
+    /// A request is in it. The timer says when to look whether the client of a parked request has gone.
+    Runs(LocalBoxFuture<'a, Box<Exchange<R>>>, Option<Sleep>),
+    /// No further request begins.
+    Ended,
+}
+
+impl<S: Service> Connection<'_, S> {
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Ending> {
+        self.control.register(cx);
+        match self.control.order() {
+            Order::Serve => {}
+            Order::Drain => {
+                self.next = None;
+                self.end_input(Ending::Drained);
+            }
+            Order::Close => return Poll::Ready(Ending::Closed),
         }
-        link.control.holding.look(stood_in_line());
-        // The waker does not say which part it is for.
-        link.news.for_all();
-        // When the first round had ended: nearly always there is no more than that one and a short one.
+        self.control.holding.look();
+        (self.may_read, self.may_write) = (true, true);
+        self.read(cx);
+        // When the first round had ended: nearly always there is no other.
         let mut began = None;
         for _ in 0..ROUNDS_PER_POLL_MAX {
-            if link.is_draining() {
-                link.end_input(Ending::Drained);
+            if self.may_begin() || matches!(self.ordered, Ordered::Muted(_) | Ordered::Runs(..)) {
+                _ = self.poll_begin(cx);
             }
-            if link.news.reading.take() && reads && !link.input_ended.get() {
-                reads = reading.as_mut().poll(cx).is_pending();
+            if self.may_write {
+                match self.poll_write(cx) {
+                    Poll::Ready(Err(ending)) => return Poll::Ready(ending),
+                    written => self.may_write = written.is_ready(),
+                }
             }
-            if link.news.beginning.take() && begins {
-                begins = beginning.as_mut().poll(cx).is_pending();
+            self.read(cx);
+            if self.control.is_parked() && self.is_abandoned(cx) {
+                self.ordered = Ordered::Ended;
             }
-            if link.news.writing.take()
-                && let Poll::Ready(ending) = writing.as_mut().poll(cx)
-            {
-                return Poll::Ready(ending);
+            if matches!(self.ordered, Ordered::Ended) && self.in_flight.is_empty() {
+                return Poll::Ready(self.ending.take().unwrap_or(Ending::ByPeer));
             }
-            if !link.news.is_any() {
+            if !self.may_begin() {
                 return Poll::Pending;
             }
-            match began {
-                None => began = Some(now()),
-                Some(began) if now() - began >= poll_max() => break,
-                Some(_) => {}
+            let at = now();
+            if at - *began.get_or_insert(at) >= poll_max() {
+                break;
             }
         }
         wake_after_io(cx);
         Poll::Pending
-    };
-    poll_fn(|cx| link.control.timed(|| rounds(cx))).await
-}
+    }
 
-/// Which parts have to be polled again, as another has changed what they may wait for.
-#[derive(Default)]
-struct News {
-    reading: Cell<bool>,
-    beginning: Cell<bool>,
-    writing: Cell<bool>,
-}
-
-impl News {
-    fn for_all(&self) {
-        for part in [&self.reading, &self.beginning, &self.writing] {
-            part.set(true);
+    /// Reads a frame, one ahead of the one in the ordered stage.
+    fn read(&mut self, cx: &mut Context<'_>) {
+        if !self.may_read || self.next.is_some() || self.ending.is_some() {
+            return;
+        }
+        match self.frames.poll_next(cx) {
+            Poll::Pending => self.may_read = false,
+            Poll::Ready(Ok(Some(frame))) => self.next = Some(frame),
+            Poll::Ready(Ok(None)) => self.end_input(Ending::ByPeer),
+            Poll::Ready(Err(error)) => self.end_input(error.into()),
         }
     }
 
-    fn is_any(&self) -> bool {
-        self.reading.get() || self.beginning.get() || self.writing.get()
+    fn end_input(&mut self, why: Ending) {
+        self.ending.get_or_insert(why);
+        self.frames.forget();
     }
-}
 
-/// What the three parts share. No borrow of it lasts over an await.
-struct Link {
-    transport: Rc<Transport>,
-    control: Rc<Control>,
-    /// The frame read ahead.
-    next: RefCell<Option<Frame>>,
-    /// No further frame will come.
-    input_ended: Cell<bool>,
-    /// No further request will begin.
-    begin_ended: Cell<bool>,
-    /// The first reason to end.
-    ending: RefCell<Option<Ending>>,
-    in_flight: RefCell<InFlight>,
-    news: News,
-}
-
-impl Link {
-    fn new(transport: Rc<Transport>, control: Rc<Control>) -> Self {
-        Self {
-            transport,
-            control,
-            next: RefCell::new(None),
-            input_ended: Cell::new(false),
-            begin_ended: Cell::new(false),
-            ending: RefCell::new(None),
-            in_flight: RefCell::new(InFlight::default()),
-            news: News::default(),
+    /// Whether the other steps have brought what the ordered stage waits for.
+    fn may_begin(&self) -> bool {
+        match &self.ordered {
+            Ordered::Idle => self.next.is_some() || self.ending.is_some(),
+            Ordered::Muted(_) => self.ending.is_some(),
+            Ordered::Waits(exchange) => self.in_flight.admits(exchange),
+            Ordered::Runs(..) | Ordered::Ended => false,
         }
     }
 
-    /// Waits for something that only this connection's own parts change.
-    async fn until(&self, holds: impl Fn(&Self) -> bool) {
-        poll_fn(|_| {
-            if holds(self) {
-                Poll::Ready(())
-            } else {
-                Poll::Pending
+    /// Takes one request as far through the ordered stage as it can go.
+    fn poll_begin(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if matches!(self.ordered, Ordered::Idle)
+            && let Some(until) = self.control.muted_until.take()
+        {
+            self.ordered = Ordered::Muted(sleep_until(until));
+        }
+        if let Ordered::Muted(timer) = &mut self.ordered {
+            if self.ending.is_none() {
+                ready!(timer.poll_unpin(cx));
             }
-        })
-        .await;
-    }
-
-    fn end_input(&self, why: Ending) {
-        if !self.input_ended.replace(true) {
-            self.ending.borrow_mut().get_or_insert(why);
-            self.news.beginning.set(true);
+            self.ordered = Ordered::Idle;
         }
-    }
-
-    fn take_next(&self) -> Option<Frame> {
-        let frame = self.next.borrow_mut().take();
-        self.news.reading.set(true);
-        frame
-    }
-
-    fn is_draining(&self) -> bool {
-        self.control.order() != Order::Serve
-    }
-}
-
-/// Reads frames, one ahead of the one that is being begun.
-async fn read(link: &Rc<Link>, resources: Resources) {
-    let mut frames = FrameReader::new(
-        Rc::clone(&link.transport),
-        resources.request_memory,
-        resources.scratch,
-        resources.request_bytes_max,
-        Rc::clone(&link.control),
-    );
-    loop {
-        link.until(|link| link.next.borrow().is_none()).await;
-        match frames.next().await {
-            Ok(Some(frame)) => {
-                *link.next.borrow_mut() = Some(frame);
-                link.news.beginning.set(true);
-            }
-            Ok(None) => return link.end_input(Ending::ByPeer),
-            Err(error) => return link.end_input(error.into()),
+        if matches!(self.ordered, Ordered::Idle) {
+            self.take_frame();
+        } else if self.may_begin()
+            && let Ordered::Waits(mut exchange) =
+                std::mem::replace(&mut self.ordered, Ordered::Idle)
+        {
+            exchange.stages.stamp_begun();
+            self.begin(exchange);
         }
-    }
-}
-
-/// The ordered stage.
-async fn begin<S: Service>(link: &Rc<Link>, service: &S) {
-    loop {
-        link.until(|link| link.next.borrow().is_some() || link.input_ended.get())
-            .await;
-        if let Some(until) = link.control.muted_until.take() {
-            link.stay_mute(until).await;
+        if let Ordered::Runs(running, _) = &mut self.ordered {
+            self.in_flight.push(ready!(running.poll_unpin(cx)));
+            self.ordered = Ordered::Idle;
+            // A large frame may have waited for that.
+            self.may_read |= self.control.is_parked();
+            self.control.set_parked(false);
         }
-        let Some(frame) = link.take_next().filter(|_| !link.is_draining()) else {
-            break;
+        Poll::Ready(())
+    }
+
+    fn take_frame(&mut self) {
+        let Some(frame) = self.next.take() else {
+            assert!(self.ending.is_some(), "no frame will come");
+            self.ordered = Ordered::Ended;
+            return;
         };
-        let mut stages = frame.stages;
-        let frame_bytes = frame.bytes.len();
-        let decoded = match service.decode(frame.bytes, frame.charge) {
-            Ok(decoded) => decoded,
+        let mut exchange = match self.service.decode(frame) {
+            Ok(exchange) => exchange,
+            // What came before is still answered; nothing behind this can be understood.
             Err(error) => {
-                // What came before is still answered; nothing behind this can be understood.
-                link.end_input_refused(error);
+                count(Counter::ClosedBadRequest);
+                return self.end_input(error);
+            }
+        };
+        let (overlaps, at_once) = (exchange.overlaps(), self.in_flight.admits(&exchange));
+        // A produce that begins at once goes on being checked.
+        if !(overlaps && at_once) {
+            exchange.stages.stamp_decoded();
+        }
+        if at_once {
+            return self.begin(exchange);
+        }
+        if overlaps {
+            count(Counter::WaitsForInFlight);
+        }
+        self.ordered = Ordered::Waits(exchange);
+    }
+
+    fn begin(&mut self, mut exchange: Box<Exchange<S::Request>>) {
+        self.control.set_busy(true);
+        let service = self.service;
+        if service.begin(&mut exchange) {
+            return self.in_flight.push(exchange);
+        }
+        self.control
+            .set_parked(exchange.begins == Begins::AloneAndParks);
+        let running = async move {
+            service.go_on(&mut exchange).await;
+            exchange
+        };
+        self.ordered = Ordered::Runs(running.boxed_local(), None);
+    }
+
+    /// Whether nobody waits for the parked request any more: the client has gone, or the server stops. Behind a
+    /// frame read ahead the end of the input is not seen, so then the socket is asked, each [`GONE_LOOK`].
+    fn is_abandoned(&mut self, cx: &mut Context<'_>) -> bool {
+        while let (Ordered::Runs(_, look), Some(_)) = (&mut self.ordered, &self.next) {
+            let timer = look.get_or_insert_with(|| sleep_until(now() + GONE_LOOK));
+            if timer.poll_unpin(cx).is_pending() {
                 break;
             }
-        };
-        stages.stamp_decoded();
-        if decoded.overlaps && link.in_flight.borrow().is_full_for(frame_bytes) {
-            tailwater_shards::count(Counter::WaitsForInFlight);
-        }
-        let admits = |link: &Link| {
-            let in_flight = link.in_flight.borrow();
-            in_flight.admits(decoded.overlaps, frame_bytes)
-        };
-        let at_once = admits(link);
-        link.until(admits).await;
-        stages.stamp_begun(at_once);
-        link.control.set_busy(true);
-        let mut begun = pin!(service.begin(decoded.request, stages));
-        let begun = if decoded.parks {
-            link.control.set_parked(true);
-            let begun = link.unless_abandoned(begun.as_mut()).await;
-            link.control.set_parked(false);
-            // A large frame may wait for that.
-            link.news.reading.set(true);
-            begun
-        } else {
-            Some(begun.await)
-        };
-        let Some(begun) = begun else { break };
-        link.in_flight.borrow_mut().push(begun, frame_bytes);
-        link.news.writing.set(true);
-    }
-    link.begin_ended.set(true);
-    link.news.writing.set(true);
-}
-
-impl Link {
-    /// Waits until then, unless the client goes before or the server stops.
-    async fn stay_mute(&self, until: Instant) {
-        let mut waiting = pin!(sleep(until - now()));
-        // Nobody has to be held up who has gone: what they owe stays.
-        poll_fn(|cx| match self.is_draining() || self.input_ended.get() {
-            true => Poll::Ready(()),
-            false => waiting.as_mut().poll(cx),
-        })
-        .await;
-    }
-
-    fn end_input_refused(&self, error: Ending) {
-        tailwater_shards::count(Counter::ClosedBadRequest);
-        self.input_ended.set(true);
-        *self.ending.borrow_mut() = Some(error);
-    }
-
-    /// Runs `parked` to its end, unless it has to wait while nobody waits for it any more: the input
-    /// has ended, as the client has gone or the server stops. Behind a frame read ahead that is not
-    /// seen, so then the socket is asked.
-    async fn unless_abandoned<F: Future>(&self, mut parked: Pin<&mut F>) -> Option<F::Output> {
-        let mut gone = pin!(self.until_gone());
-        poll_fn(|cx| {
-            if let Poll::Ready(output) = parked.as_mut().poll(cx) {
-                return Poll::Ready(Some(output));
-            }
-            let reads_no_more = self.next.borrow().is_some();
-            match self.input_ended.get() || reads_no_more && gone.as_mut().poll(cx).is_ready() {
-                true => Poll::Ready(None),
-                false => Poll::Pending,
-            }
-        })
-        .await
-    }
-
-    /// Ends within [`GONE_LOOK`] of the client's last byte.
-    async fn until_gone(&self) {
-        loop {
-            sleep(GONE_LOOK).await;
             if self.transport.peer_has_ended() {
-                return;
+                return true;
             }
+            *look = None;
         }
+        self.ending.is_some()
     }
 
-    fn poll_replies(&self, cx: &mut Context<'_>, replies: &mut Vec<Reply>) -> Poll<bool> {
-        let mut in_flight = self.in_flight.borrow_mut();
-        if in_flight.poll_ready(cx, replies).is_ready() {
-            return Poll::Ready(true);
-        }
-        if self.begin_ended.get() && in_flight.is_empty() {
-            return Poll::Ready(false);
-        }
-        Poll::Pending
-    }
-}
-
-/// Sends replies in order, all that are ready in one go.
-async fn write(link: &Rc<Link>) -> Ending {
-    let mut replies = Vec::new();
-    loop {
-        let some = poll_fn(|cx| link.poll_replies(cx, &mut replies)).await;
-        if !some {
-            return link.ending.borrow_mut().take().unwrap_or(Ending::ByPeer);
-        }
-        let outlet = Outlet {
-            transport: &link.transport,
-            control: &link.control,
-        };
-        if let Err(error) = send::send(outlet, &mut replies).await {
-            return error.into();
-        }
-        let at = now();
-        let sent = link.transport.given();
-        link.control.answered(replies.len(), sent, at);
-        let mut closes = false;
-        for reply in &mut replies {
-            reply.stages.replied(at);
-            if let Some(whose) = reply.whose.take() {
-                whose.tell(&reply.stages);
+    /// Sends replies in order, all that are ready in one go. Ready when nothing is in flight.
+    fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Ending>> {
+        while !self.in_flight.is_empty() {
+            if self.unsent.is_none() {
+                let poll = |exchange: &mut _| self.service.poll_reply(exchange, cx);
+                ready!(self.in_flight.poll_ready(poll));
+                let replies = self.in_flight.replies();
+                self.unsent = send::send(cx, self.transport, &self.control.holding, replies);
             }
-            closes |= reply.then_close;
-            tracing::trace!(stages = ?reply.stages, "answered");
+            if let Some(unsent) = &mut self.unsent {
+                ready!(unsent.poll(cx, self.transport))?;
+                self.unsent = None;
+            }
+            let (at, mut closes) = (now(), false);
+            while let Some(mut exchange) = self.in_flight.pop_answered() {
+                self.control.answered(self.transport.given(), at);
+                exchange.replied(at);
+                closes |= exchange.reply.then_close;
+            }
+            if closes {
+                return Poll::Ready(Err(Ending::FailedUnanswered));
+            }
+            let runs = matches!(self.ordered, Ordered::Runs(..));
+            self.control.set_busy(runs || !self.in_flight.is_empty());
         }
-        replies.clear();
-        if closes {
-            return Ending::FailedUnanswered;
-        }
-        let mut in_flight = link.in_flight.borrow_mut();
-        in_flight.answered();
-        link.control.set_busy(!in_flight.is_empty());
-        link.news.beginning.set(true);
+        Poll::Ready(Ok(()))
     }
 }
 

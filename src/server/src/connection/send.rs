@@ -1,16 +1,16 @@
 //! Replies to the socket: vectored, not copied as long as nobody needs the memory around them,
 //! and bounded in time.
 
-use std::future::poll_fn;
 use std::io;
 use std::rc::Rc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes};
-use tailwater_shards::{Counter, count, timeout};
+use futures_util::FutureExt;
+use tailwater_shards::{Counter, Sleep, count, now, sleep_until};
 
-use super::in_flight::Reply;
-use super::{Control, Holding, Transport};
+use super::{Holding, Reply, Transport};
+use crate::admission::Admission;
 use crate::limits::{SEND_STEP_BYTES, SEND_STEP_MAX};
 
 /// Slices that one write takes at most.
@@ -25,115 +25,91 @@ pub(crate) enum SendError {
     Io(#[from] io::Error),
 }
 
-/// Where a connection's replies go.
-pub(crate) struct Outlet<'a> {
-    pub(crate) transport: &'a Transport,
-    pub(crate) control: &'a Rc<Control>,
-}
-
-/// Sends `replies` in order. What they held is held no more when this returns, whatever it
-/// returns; while the peer does not take them they can be told to copy it.
-pub(crate) async fn send(outlet: Outlet<'_>, replies: &mut [Reply]) -> Result<(), SendError> {
-    if poll_fn(|cx| Poll::Ready(leaves_at_once(cx, &outlet, replies))).await {
-        return Ok(());
+/// Begins to send replies, in order; what is left of them. Mostly there is one, and the socket takes it whole.
+pub(super) fn send<'a>(
+    cx: &mut Context<'_>,
+    transport: &Transport,
+    holding: &Rc<Holding>,
+    mut replies: impl ExactSizeIterator<Item = &'a mut Reply>,
+) -> Option<Box<Unsent>> {
+    let first = replies.next()?;
+    let mut sent = 0;
+    // What goes wrong here goes wrong again, and is told then.
+    if replies.len() == 0
+        && (1..=SLICES_MAX).contains(&first.answer.pieces.len())
+        && let Poll::Ready(Ok(count)) = transport.poll_write(cx, &first.answer.pieces)
+    {
+        sent = count;
     }
-    let pieces = replies
-        .iter_mut()
-        .filter_map(|reply| reply.answer.take())
-        .flat_map(|answer| answer.pieces)
-        .filter(|piece| !piece.is_empty());
-    let mut unsent = Unsent {
-        pieces: pieces.collect(),
+    if replies.len() == 0 && sent == first.answer.total_bytes {
+        return None;
+    }
+    let admission = std::mem::take(&mut first.admission);
+    let pieces = [first]
+        .into_iter()
+        .chain(replies)
+        .flat_map(|reply| reply.answer.pieces.drain(..));
+    let mut unsent = Box::new(Unsent {
+        pieces: pieces.filter(|piece| !piece.is_empty()).collect(),
         sent: 0,
-        step_bytes: 0,
+        admission,
+        holding: Rc::clone(holding),
+        step_bytes: sent,
+        step_due: None,
         copied: false,
         taken: None,
-    };
-    let _stalled = Stalled(&outlet.control.holding);
-    while !unsent.is_empty() {
-        unsent.step_bytes = 0;
-        let step = poll_fn(|cx| unsent.poll_step(cx, &outlet, replies));
-        match timeout(SEND_STEP_MAX, step).await {
-            Ok(sent) => sent?,
-            Err(_) => {
-                count(Counter::ClosedSlowReader);
-                return Err(SendError::TooSlow);
-            }
-        }
-    }
-    Ok(())
+    });
+    unsent.advance(sent);
+    Some(unsent)
 }
 
-/// Gives the socket one small answer, which it nearly always takes whole: then nothing of it has to be
-/// kept. Of one that it takes a part of, the rest stays.
-fn leaves_at_once(cx: &mut Context<'_>, outlet: &Outlet<'_>, replies: &mut [Reply]) -> bool {
-    let [reply] = replies else { return false };
-    let Some(answer) = &mut reply.answer else {
-        return true;
-    };
-    let [piece] = answer.pieces.as_mut_slice() else {
-        return false;
-    };
-    // What goes wrong here goes wrong again, and is told then.
-    let one = std::slice::from_ref(piece);
-    if let Poll::Ready(Ok(count)) = outlet.transport.poll_write(cx, one) {
-        piece.advance(count);
-    }
-    piece.is_empty()
-}
-
-/// While this is there the peer may be waited for, and what is held of replies says so.
-struct Stalled<'a>(&'a Holding);
-
-impl Drop for Stalled<'_> {
-    fn drop(&mut self) {
-        self.0.writing.end();
-        self.0.replies.take();
-        self.0.copies.set(false);
-    }
-}
-
-/// What has not been given to the socket.
-struct Unsent {
+/// What has not been given to the socket. While the peer does not take it, its connection's [`Holding`] says so.
+pub(super) struct Unsent {
     pieces: Vec<Bytes>,
     /// Pieces that have gone.
     sent: usize,
-    /// Bytes that have gone in this step.
+    /// That of the first reply: the others are of produces, whose answers hold nothing.
+    admission: Admission,
+    holding: Rc<Holding>,
+    /// Bytes that have gone in this step, and when [`SEND_STEP_BYTES`] have to.
     step_bytes: usize,
+    step_due: Option<Sleep>,
     /// What is left lies in memory of its own size.
     copied: bool,
     /// What the peer had taken at the last look, once the socket was full.
     taken: Option<usize>,
 }
 
-impl Unsent {
-    fn is_empty(&self) -> bool {
-        self.sent == self.pieces.len()
+impl Drop for Unsent {
+    fn drop(&mut self) {
+        self.holding.writing.end();
+        self.holding.replies.take();
+        self.holding.copies.set(false);
     }
+}
 
-    /// Ready when a step has left, or all.
-    fn poll_step(
+impl Unsent {
+    /// Ready when all has left.
+    pub(super) fn poll(
         &mut self,
         cx: &mut Context<'_>,
-        outlet: &Outlet<'_>,
-        replies: &mut [Reply],
-    ) -> Poll<io::Result<()>> {
-        while !self.is_empty() && self.step_bytes < SEND_STEP_BYTES {
-            let end = self.pieces.len().min(self.sent + SLICES_MAX);
-            let next = self.pieces.get(self.sent..end).unwrap_or_default();
-            match outlet.transport.poll_write(cx, next) {
-                Poll::Ready(Ok(count)) => {
-                    self.step_bytes += count;
-                    self.advance(count);
-                    if self.taken.is_some() {
-                        self.look(outlet);
-                    }
-                }
-                Poll::Ready(Err(error)) => return Poll::Ready(Err(error)),
-                Poll::Pending => {
-                    self.stall(outlet, replies);
-                    return Poll::Pending;
-                }
+        transport: &Transport,
+    ) -> Poll<Result<(), SendError>> {
+        while let Some(next) = self.pieces[self.sent..].chunks(SLICES_MAX).next() {
+            if self.step_bytes >= SEND_STEP_BYTES {
+                (self.step_bytes, self.step_due) = (0, None);
+            }
+            let Poll::Ready(sent) = transport.poll_write(cx, next)? else {
+                self.stall(transport);
+                let timer = || sleep_until(now() + SEND_STEP_MAX);
+                ready!(self.step_due.get_or_insert_with(timer).poll_unpin(cx));
+                count(Counter::ClosedSlowReader);
+                return Poll::Ready(Err(SendError::TooSlow));
+            };
+            self.step_bytes += sent;
+            self.advance(sent);
+            if self.taken.is_some() {
+                self.look(transport);
             }
         }
         Poll::Ready(Ok(()))
@@ -156,48 +132,28 @@ impl Unsent {
 
     /// Notes what the peer has taken since the last look. The socket would tell of it only once a third of its
     /// memory is free.
-    fn look(&mut self, outlet: &Outlet<'_>) {
-        let taken = outlet.transport.taken();
+    fn look(&mut self, transport: &Transport) {
+        let taken = transport.taken();
         if let Some(before) = self.taken.replace(taken) {
-            let writing = &outlet.control.holding.writing;
-            writing.passed(taken.wrapping_sub(before));
+            self.holding.writing.passed(taken.wrapping_sub(before));
         }
     }
 
     /// The socket is full: says what is held, and copies it when told to.
-    fn stall(&mut self, outlet: &Outlet<'_>, replies: &mut [Reply]) {
-        let holding = &outlet.control.holding;
-        holding.writing.begin();
-        self.look(outlet);
-        holding.replies.set(held(replies));
-        if self.copied || !holding.copies.get() {
+    fn stall(&mut self, transport: &Transport) {
+        self.holding.writing.begin();
+        self.look(transport);
+        let Some(held) = self.admission.answer() else {
             return;
+        };
+        if self.holding.copies.get() && !std::mem::replace(&mut self.copied, true) {
+            for piece in &mut self.pieces[self.sent..] {
+                *piece = Bytes::copy_from_slice(piece);
+            }
+            held.shrink_to(self.pieces.iter().map(|piece| piece.len() as u64).sum());
         }
-        self.copied = true;
-        let mut bytes = 0;
-        for piece in self.pieces.iter_mut().skip(self.sent) {
-            *piece = Bytes::copy_from_slice(piece);
-            bytes += piece.len() as u64;
-        }
-        // A fetch is never in flight with others: one reply at most holds anything.
-        for held in replies
-            .iter_mut()
-            .filter_map(|reply| reply.admission.answer())
-        {
-            held.shrink_to(bytes);
-        }
-        holding.replies.set(held(replies));
+        let mut bytes = [0; 2];
+        bytes[usize::from(held.lags())] = held.bytes();
+        self.holding.replies.set(bytes);
     }
-}
-
-/// Reply memory that these hold, of each half.
-fn held(replies: &mut [Reply]) -> [u64; 2] {
-    let mut bytes = [0; 2];
-    for held in replies
-        .iter_mut()
-        .filter_map(|reply| reply.admission.answer())
-    {
-        bytes[usize::from(held.lags())] += held.bytes();
-    }
-    bytes
 }

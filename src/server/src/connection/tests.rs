@@ -1,5 +1,6 @@
 //! One connection over the simulated network, with a service that is told when to answer.
 
+use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -12,6 +13,8 @@ use tailwater_wire::Encoded;
 
 use super::*;
 use crate::limits::SEND_STEP_MAX;
+use crate::request_memory::Charge;
+use crate::stages::Stages;
 
 const ADDR: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 9092);
 const MEMORY: u64 = 16 << 20;
@@ -60,52 +63,61 @@ impl Script {
 /// released, `O` any other, `X` malformed.
 struct Scripted(Rc<Script>);
 
-impl Service for Scripted {
-    type Request = (u8, u8, Charge);
+struct Scripting {
+    id: u8,
+    charge: Option<Charge>,
+    released: LocalBoxFuture<'static, ()>,
+}
 
-    fn decode(&self, bytes: Bytes, charge: Charge) -> Result<Decoded<Self::Request>, Ending> {
-        let (kind, id) = (bytes[0], bytes[1]);
-        if kind == b'X' {
-            return Err(WireError::UnknownApi { api_key: 999 }.into());
+impl Service for Scripted {
+    type Request = Scripting;
+
+    fn decode(&self, frame: Frame) -> Result<Box<Exchange<Scripting>>, Ending> {
+        let (kind, id) = (frame.bytes[0], frame.bytes[1]);
+        let begins = match kind {
+            b'X' => return Err(WireError::UnknownApi { api_key: 999 }.into()),
+            b'P' | b'A' | b'E' => Begins::Overlapping,
+            b'F' => Begins::AloneAndParks,
+            _ => Begins::Alone,
+        };
+        let request = Scripting {
+            id,
+            charge: Some(frame.charge),
+            released: Rc::clone(&self.0).until_released(id).boxed_local(),
+        };
+        let mut exchange = Exchange::new(request, begins, frame.bytes.len(), Stages::default());
+        exchange.reply.then_close = kind == b'E';
+        if !matches!(kind, b'A' | b'E') {
+            let total_bytes = self.0.answer_bytes.get().max(1);
+            let answer = Bytes::from([&[id][..], &vec![0; total_bytes - 1]].concat());
+            let pieces = [answer].into_iter().collect();
+            exchange.reply.answer = Encoded {
+                total_bytes,
+                pieces,
+            };
         }
-        let overlaps = matches!(kind, b'P' | b'A' | b'E');
-        Ok(Decoded {
-            request: (kind, id, charge),
-            overlaps,
-            parks: kind == b'F',
-        })
+        Ok(Box::new(exchange))
     }
 
-    async fn begin(&self, (kind, id, charge): Self::Request, stages: Stages) -> Begun {
-        let script = Rc::clone(&self.0);
-        script.note("begin", id);
-        let bytes = script.answer_bytes.get().max(1);
-        let answer = Bytes::from([&[id][..], &vec![0; bytes - 1]].concat());
-        let encoded = Encoded {
-            total_bytes: bytes,
-            pieces: [answer].into_iter().collect(),
-        };
-        let reply = Reply {
-            answer: (!matches!(kind, b'A' | b'E')).then_some(encoded),
-            admission: Default::default(),
-            then_close: kind == b'E',
-            stages,
-            whose: None,
-        };
-        match kind {
-            b'P' | b'A' | b'E' => Begun::Waiting(Box::pin(async move {
-                Rc::clone(&script).until_released(id).await;
-                script.note("durable", id);
-                drop(charge);
-                reply
-            })),
-            b'F' => {
-                Rc::clone(&script).until_released(id).await;
-                script.note("fetched", id);
-                Begun::Ready(Box::new(reply))
-            }
-            _ => Begun::Ready(Box::new(reply)),
+    fn begin(&self, exchange: &mut Exchange<Scripting>) -> bool {
+        self.0.note("begin", exchange.request.id);
+        exchange.overlaps()
+    }
+
+    async fn go_on(&self, exchange: &mut Exchange<Scripting>) {
+        if exchange.begins == Begins::AloneAndParks {
+            (&mut exchange.request.released).await;
+            self.0.note("fetched", exchange.request.id);
         }
+    }
+
+    fn poll_reply(&self, exchange: &mut Exchange<Scripting>, cx: &mut Context<'_>) -> Poll<()> {
+        if exchange.overlaps() {
+            ready!(exchange.request.released.poll_unpin(cx));
+            self.0.note("durable", exchange.request.id);
+        }
+        exchange.request.charge = None;
+        Poll::Ready(())
     }
 }
 

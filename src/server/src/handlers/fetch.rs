@@ -8,9 +8,7 @@ use tailwater_broker::error_code::{
     FENCED_LEADER_EPOCH, NONE, NOT_LEADER_OR_FOLLOWER, TOPIC_AUTHORIZATION_FAILED,
     UNKNOWN_SERVER_ERROR, UNKNOWN_TOPIC_ID, UNKNOWN_TOPIC_OR_PARTITION,
 };
-use tailwater_broker::fetch::{
-    FetchOutcome, FetchPartition, FetchRequest, FetchedPartition, HeldReply,
-};
+use tailwater_broker::fetch::{FetchOutcome, FetchPartition, FetchRequest, FetchedPartition};
 use tailwater_broker::metadata::TopicKey;
 use tailwater_broker::offsets::Isolation;
 use tailwater_security::{Operation, QuotaKey};
@@ -23,6 +21,7 @@ use tailwater_wire::produce::CurrentLeader;
 use tailwater_wire::{Encoded, RequestHeader, Response, TopicNamed, WireError};
 
 use super::common::{current_leader, endpoints, isolation, milliseconds, topic_key};
+use crate::connection::Reply;
 use crate::limits::FETCH_WAIT_MAX;
 use crate::router::{RequestContext, encode, encoded};
 use crate::shard::Shard;
@@ -31,7 +30,7 @@ use crate::stages::Stages;
 /// From this version on topics are named by their ids.
 const TOPIC_IDS_FROM: i16 = 13;
 
-/// Fetches. The second value is the memory that the records hold until they have been sent;
+/// Fetches. The reply holds the records' memory until they have been sent;
 /// `lags` says whether the reader has yet to take what was sent before.
 pub(crate) async fn handle(
     shard: &Shard,
@@ -39,12 +38,12 @@ pub(crate) async fn handle(
     request: WireRequest,
     lags: &dyn Fn() -> bool,
     stages: &mut Stages,
-) -> (Option<Encoded>, Option<HeldReply>) {
+) -> Reply {
     let header = &context.header;
     if let Some(error_code) = refusal(&request) {
         stages.stamp_done();
         let refused = Response::Fetch(refused(request, error_code));
-        return (encode(header, refused), None);
+        return context.reply(encode(header, refused), None);
     }
     let mut request = translate(header.version, request);
     let denied = match admit(shard, context, &mut request) {
@@ -52,7 +51,7 @@ pub(crate) async fn handle(
         Err(error) => {
             stages.stamp_done();
             let answer = answer(shard, header, request.isolation, error.into(), 0);
-            return (encoded(header, answer), None);
+            return context.reply(encoded(header, answer), None);
         }
     };
     if !context.admission.borrow_mut().park(&shard.request_memory) {
@@ -77,10 +76,8 @@ pub(crate) async fn handle(
         .flat_map(|fetched| &fetched.records);
     let read = (QuotaKey::Fetch, records.map(Bytes::len).sum());
     let wait_ms = context.hold_up(shard, Some(read));
-    (
-        encoded(header, answer(shard, header, isolation, outcome, wait_ms)),
-        held,
-    )
+    let answer = answer(shard, header, isolation, outcome, wait_ms);
+    context.reply(encoded(header, answer), held)
 }
 
 /// Takes those partitions out of a request that its user may not read: they are answered at once.

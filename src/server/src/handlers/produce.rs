@@ -1,34 +1,25 @@
 //! Produce: the one API whose requests overlap.
 //!
-//! [`begin`] is the ordered stage: decode is done, the broker checks the batches and hands them to
-//! their owners. What it returns waits for what `acks` promises. The request stays until its answer is
-//! written, which walks it: topics and partitions are named in it.
+//! [`begin`] gives the batches to the broker, [`poll_reply`] waits for what `acks` promises. The request stays
+//! until its answer is written, which walks it: topics and partitions are named in it.
 
-use std::future::Future;
-use std::pin::Pin;
-use std::rc::Rc;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
-use futures_util::future::{Either, FutureExt, LocalBoxFuture};
 use tailwater_broker::error_code::{NONE, NOT_LEADER_OR_FOLLOWER};
 use tailwater_broker::metadata::TopicTarget;
-use tailwater_broker::produce::{
-    ProduceOutcome, ProducePart, ProduceRefusal, ProduceReply, ProduceRequest, Produced,
-};
+use tailwater_broker::produce::{PartOutcome, Produce, ProduceTerms};
 use tailwater_broker::transaction::ProducerTransaction;
 use tailwater_security::{Operation, QuotaKey};
 use tailwater_wire::produce::{
-    CurrentLeader, ProduceAnswer, ProducePartitionResponse, ProduceRequest as WireRequest,
-    RecordError,
+    CurrentLeader, ProduceAnswer, ProducePartitionResponse, ProduceRequest, RecordError,
 };
 use tailwater_wire::{Encoded, Request, RequestHeader, TopicRef};
 
 use super::common::{current_leader, endpoints, milliseconds, text};
-use crate::connection::{Begun, Reply};
+use crate::connection::Exchange;
 use crate::router::Incoming;
 use crate::shard::Shard;
-use crate::stages::Stages;
 use crate::whose::Whose;
 
 /// From this version on batches may be compressed with zstd (KIP-110).
@@ -41,36 +32,13 @@ const ADDS_FROM: i16 = 12;
 /// Kafka's own administrative client: it alone may write to the broker's own topics.
 const ADMIN_CLIENT: &str = "__admin_client";
 
-/// Hands a request to the broker; what is left waits to be durable. It is over when this returns, unless
-/// the mesh has no room for what other shards own.
-pub(crate) fn begin(
-    shard: &Rc<Shard>,
-    mut incoming: Box<Incoming>,
-    stages: Stages,
-) -> Either<Begun, LocalBoxFuture<'static, Begun>> {
-    let submitted = shard.broker.submit_produce(batches(shard, &mut incoming));
-    let shard = Rc::clone(shard);
-    let producing = move |acknowledged| {
-        incoming.producing = Some(Producing {
-            shard,
-            acknowledged,
-            stages,
-        });
-        Begun::Waiting(Box::into_pin(incoming))
+/// Has the broker check the batches of a produce, and take them if it can at once: whether it has. `false` for
+/// any other request.
+pub(crate) fn begin(shard: &Shard, incoming: &mut Incoming) -> bool {
+    let Some(Request::Produce(request)) = &mut incoming.body else {
+        return false;
     };
-    match submitted {
-        Either::Left(submitted) => Either::Left(producing(submitted.into_inner())),
-        Either::Right(submitting) => Either::Right(submitting.map(producing).boxed_local()),
-    }
-}
-
-/// What a request has for the broker: its batches are taken out of it.
-fn batches(shard: &Shard, incoming: &mut Incoming) -> ProduceRequest {
     let version = incoming.context.header.version;
-    let internal_allowed = incoming.context.client_id.as_deref() == Some(ADMIN_CLIENT);
-    let Request::Produce(request) = &mut incoming.body else {
-        unreachable!("the router gives nothing else");
-    };
     let transaction = request.transactional_id.as_ref();
     let transaction = transaction.map(|id| ProducerTransaction {
         id: Arc::from(&**id),
@@ -81,68 +49,55 @@ fn batches(shard: &Shard, incoming: &mut Incoming) -> ProduceRequest {
     let is_denied = transaction
         .as_ref()
         .is_some_and(|own| !authorizer.may_transact(Operation::Write, &own.id));
-    let parts = request.topics.iter_mut().flat_map(|topic| {
+    let produce = incoming.produce.insert(shard.broker.produce(ProduceTerms {
+        acks: request.acks,
+        zstd_allowed: version >= ZSTD_FROM,
+        transaction,
+        internal_allowed: incoming.context.client_id.as_deref() == Some(ADMIN_CLIENT),
+        timeout: milliseconds(request.timeout_ms),
+    }));
+    for topic in &mut request.topics {
         let found = match is_denied {
             true => TopicTarget::DeniedTransaction,
             false => authorizer.topic(Operation::Write, &topic.topic),
         };
-        topic
-            .partitions
-            .iter_mut()
-            .map(move |partition| ProducePart {
-                topic: found,
-                partition: partition.index,
-                records: partition.records.take(),
-            })
-    });
-    ProduceRequest {
-        parts: parts.collect(),
-        acks: request.acks,
-        zstd_allowed: version >= ZSTD_FROM,
-        transaction,
-        internal_allowed,
-        timeout: milliseconds(request.timeout_ms),
+        for partition in &mut topic.partitions {
+            let records = partition.records.take().unwrap_or_default();
+            produce.add(found, partition.index, records);
+        }
     }
+    produce.try_submit()
 }
 
-/// A produce between its ordered stage and its answer.
-pub(crate) struct Producing {
-    shard: Rc<Shard>,
-    acknowledged: ProduceReply,
-    stages: Stages,
-}
-
-impl Future for Incoming {
-    type Output = Reply;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Reply> {
-        let this = &mut *self;
-        let producing = this.producing.as_mut().expect("the broker has it");
-        let Poll::Ready(outcome) = Pin::new(&mut producing.acknowledged).poll(cx) else {
-            return Poll::Pending;
-        };
-        producing.stages.stamp_produced(outcome.times);
-        let (shard, stages) = (&producing.shard, producing.stages);
-        let Request::Produce(request) = &this.body else {
-            unreachable!("the broker has nothing else");
-        };
-        let whose = Whose::of(&this.context, &stages, || about(shard, request));
-        let written = (QuotaKey::Produce, this.context.frame_bytes);
-        let wait_ms = this.context.hold_up(shard, Some(written));
-        // A producer with `acks=0` reads no answer: it learns of an error by losing its connection.
-        let then_close = request.acks == 0 && outcome.parts.iter().any(Result::is_err);
-        let header = &this.context.header;
-        let answer = (request.acks != 0).then(|| answer(shard, header, request, outcome, wait_ms));
-        Poll::Ready(Reply {
-            whose,
-            then_close,
-            ..this.context.reply(answer, None, stages)
-        })
+/// Ready when a produce has its reply. Any other request has had its own since its ordered stage.
+pub(crate) fn poll_reply(
+    shard: &Shard,
+    exchange: &mut Exchange<Incoming>,
+    cx: &mut Context<'_>,
+) -> Poll<()> {
+    let (incoming, reply) = (&mut exchange.request, &mut exchange.reply);
+    let (Some(Request::Produce(request)), Some(produce)) = (&incoming.body, &mut incoming.produce)
+    else {
+        return Poll::Ready(());
+    };
+    ready!(produce.poll(cx));
+    exchange.stages.stamp_produced(produce.times());
+    let context = &mut incoming.context;
+    reply.whose = Whose::of(context, &exchange.stages, || about(shard, request));
+    let wait_ms = context.hold_up(shard, Some((QuotaKey::Produce, context.frame_bytes)));
+    match request.acks {
+        // Such a producer reads no answer: it learns of an error by losing its connection.
+        0 => reply.then_close = produce.outcomes().any(Result::is_err),
+        _ => reply.answer = answer(shard, &context.header, request, produce, wait_ms),
     }
+    incoming.body = None;
+    incoming.produce = None;
+    context.admission.get_mut().release_frame();
+    Poll::Ready(())
 }
 
 /// The first partition that a request names, and how many others there are.
-fn about(shard: &Shard, request: &WireRequest) -> String {
+fn about(shard: &Shard, request: &ProduceRequest) -> String {
     let count: usize = request
         .topics
         .iter()
@@ -172,11 +127,11 @@ fn about(shard: &Shard, request: &WireRequest) -> String {
 fn answer(
     shard: &Shard,
     header: &RequestHeader,
-    request: &WireRequest,
-    outcome: ProduceOutcome,
+    request: &ProduceRequest,
+    produce: &Produce,
     wait_ms: i32,
 ) -> Encoded {
-    let mut parts = outcome.parts.into_iter();
+    let mut parts = produce.outcomes();
     let mut leaders = Vec::new();
     let mut answer = ProduceAnswer::new(header, request.topics.len());
     for topic in &request.topics {
@@ -203,7 +158,7 @@ fn partition(
     shard: &Shard,
     topic: &TopicRef,
     index: i32,
-    part: Result<Produced, Box<ProduceRefusal>>,
+    part: &PartOutcome,
 ) -> ProducePartitionResponse {
     match part {
         Ok(produced) => ProducePartitionResponse {
@@ -216,7 +171,7 @@ fn partition(
         Err(refusal) => {
             let error_code = refusal.error.code();
             assert_ne!(error_code, NONE, "a refusal has a code");
-            let record_errors = refusal.record_errors.into_iter();
+            let record_errors = refusal.record_errors.iter().cloned();
             ProducePartitionResponse {
                 log_start_offset: refusal.log_start_offset,
                 record_errors: record_errors
@@ -225,7 +180,7 @@ fn partition(
                         message: message.map(text),
                     })
                     .collect(),
-                error_message: refusal.message.map(text),
+                error_message: refusal.message.clone().map(text),
                 current_leader: (error_code == NOT_LEADER_OR_FOLLOWER)
                     .then(|| leader_of(shard, topic, index))
                     .flatten(),

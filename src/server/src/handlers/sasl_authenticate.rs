@@ -33,7 +33,7 @@ pub(crate) async fn login(
     shard: &Shard,
     context: &RequestContext,
     body: Request,
-    mut stages: Stages,
+    stages: &mut Stages,
 ) -> Reply {
     let header = &context.header;
     let (response, fails) = match body {
@@ -42,14 +42,14 @@ pub(crate) async fn login(
             let (answer, fails) = authenticate(shard, context, &request).await;
             if header.version == BARE.version {
                 stages.stamp_done();
-                return bare(context, &answer, fails, stages);
+                return bare(context, &answer, fails);
             }
             (Response::SaslAuthenticate(answer), fails)
         }
         _ => unreachable!("the router gives nothing else"),
     };
     stages.stamp_done();
-    let mut reply = context.reply(encode(header, response), None, stages);
+    let mut reply = context.reply(encode(header, response), None);
     reply.then_close |= fails;
     reply
 }
@@ -132,12 +132,7 @@ fn note(shard: &Shard, context: &RequestContext, has_entered: bool) {
 }
 
 /// An answer without a response around it: a length and the message. A login that has failed has none.
-fn bare(
-    context: &RequestContext,
-    answer: &SaslAuthenticateResponse,
-    fails: bool,
-    stages: Stages,
-) -> Reply {
+fn bare(context: &RequestContext, answer: &SaslAuthenticateResponse, fails: bool) -> Reply {
     let message = &answer.auth_bytes;
     let mut bytes = BytesMut::with_capacity(4 + message.len());
     bytes.put_i32(i32::try_from(message.len()).expect("a login's messages are short"));
@@ -146,7 +141,7 @@ fn bare(
         total_bytes: bytes.len(),
         pieces: smallvec![bytes.freeze()],
     };
-    let mut reply = context.reply(Some(encoded).filter(|_| !fails), None, stages);
+    let mut reply = context.reply(Some(encoded).filter(|_| !fails), None);
     reply.then_close |= fails;
     reply
 }

@@ -7,10 +7,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use futures_util::future::Either;
-use smallvec::smallvec;
 use tailwater_broker::metadata::{CreateTopic, TopicTarget};
-use tailwater_broker::produce::{ProducePart, ProduceRequest};
+use tailwater_broker::produce::ProduceTerms;
 use tailwater_broker::{Broker, BrokerError};
 use tailwater_record::{BatchBuilder, NewRecord};
 use tailwater_shards::{aside, shard, wall_clock_ms};
@@ -142,24 +140,11 @@ async fn produce_batch(broker: &Broker, topic: &str, lines: &[String]) -> Result
             headers: &[],
         });
     }
-    let partitions = found.partitions.max(1);
-    let request = ProduceRequest {
-        acks: -1,
-        zstd_allowed: true,
-        internal_allowed: false,
-        transaction: None,
-        timeout: PRODUCE_MAX,
-        parts: smallvec![ProducePart {
-            topic: TopicTarget::Known(found.id),
-            partition: i32::from(shard().0) % partitions,
-            records: Some(batch.build()),
-        }],
-    };
-    let outcome = match broker.submit_produce(request) {
-        Either::Left(submitted) => submitted.into_inner().await,
-        Either::Right(submitting) => submitting.await.await,
-    };
-    let refused = outcome.parts.into_iter().find_map(Result::err);
+    let partition = i32::from(shard().0) % found.partitions.max(1);
+    let batch = (TopicTarget::Known(found.id), partition, batch.build());
+    let submitted = broker.submit_produce(ProduceTerms::new(-1, PRODUCE_MAX), [batch]);
+    let outcome = submitted.await.answered().await;
+    let refused = outcome.into_iter().find_map(Result::err);
     refused.map_or(Ok(()), |refused| {
         Err(format!("the topic {topic}: {}", refused.error))
     })

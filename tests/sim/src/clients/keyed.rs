@@ -8,7 +8,7 @@ use bytes::Bytes;
 use tailwater_broker::Broker;
 use tailwater_broker::metadata::TopicTarget;
 use tailwater_broker::offsets::Isolation;
-use tailwater_broker::produce::{ProducePart, ProduceRequest};
+use tailwater_broker::produce::ProduceTerms;
 use tailwater_record::{
     BatchBuilder, Header, Limits, NewRecord, RecordStream, Workspace, batches, crc_is_valid,
 };
@@ -51,22 +51,10 @@ pub(super) async fn produce(broker: &Broker, client: &Rc<Client>, produce: &Prod
     let ids: Vec<u64> = records.iter().map(|record| record.id).collect();
     world.tell(Event::KeyedSent { tp, records });
     let acks = produce.acks;
-    let request = ProduceRequest {
-        acks,
-        zstd_allowed: true,
-        internal_allowed: false,
-        transaction: None,
-        timeout: TIMEOUT,
-        parts: [ProducePart {
-            topic: TopicTarget::Known(tp.0),
-            partition: tp.1,
-            records: Some(builder.build()),
-        }]
-        .into_iter()
-        .collect(),
-    };
-    let outcome = broker.submit_produce(request).await.await;
-    if let Some(Ok(produced)) = outcome.parts.into_iter().next() {
+    let batch = (TopicTarget::Known(tp.0), tp.1, builder.build());
+    let submitted = broker.submit_produce(ProduceTerms::new(acks, TIMEOUT), [batch]);
+    let outcome = submitted.await.answered().await;
+    if let Some(Ok(produced)) = outcome.into_iter().next() {
         let base = produced.base_offset;
         world.tell(Event::KeyedAnswered {
             tp,

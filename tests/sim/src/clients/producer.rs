@@ -11,7 +11,7 @@ use bytes::Bytes;
 use tailwater_broker::Broker;
 use tailwater_broker::error_code as code;
 use tailwater_broker::metadata::TopicTarget;
-use tailwater_broker::produce::{ProducePart, ProduceRequest};
+use tailwater_broker::produce::ProduceTerms;
 use tailwater_record::{BatchBuilder, BatchHeader, NewRecord};
 use tailwater_shards::{sleep, spawn, wall_clock_ms};
 
@@ -273,14 +273,7 @@ async fn send(broker: &Broker, client: &Rc<Client>, connection: u64, acks: i16, 
         return stray(client, &parts);
     }
     let world = client.world();
-    let mut request = ProduceRequest {
-        acks,
-        zstd_allowed: true,
-        internal_allowed: false,
-        transaction: None,
-        timeout: TIMEOUT,
-        parts: Default::default(),
-    };
+    let mut batches = Vec::new();
     for part in &parts {
         let mut facts = world.facts.borrow_mut();
         let body = build(&facts.batches[part.batch], part.batch, part.sequence);
@@ -292,18 +285,16 @@ async fn send(broker: &Broker, client: &Rc<Client>, connection: u64, acks: i16, 
         let tp = facts.batches[part.batch].tp;
         drop(facts);
         world.tell(event);
-        request.parts.push(ProducePart {
-            topic: TopicTarget::Known(tp.0),
-            partition: tp.1,
-            records: Some(body),
-        });
+        batches.push((TopicTarget::Known(tp.0), tp.1, body));
     }
     let turn = client.answers.ask();
-    let reply = broker.submit_produce(request).await;
+    let reply = broker
+        .submit_produce(ProduceTerms::new(acks, TIMEOUT), batches)
+        .await;
     let client = client.clone();
     spawn("reply", async move {
-        let outcome = reply.await;
-        let results = outcome.parts.into_iter().map(|outcome| match outcome {
+        let outcome = reply.answered().await;
+        let results = outcome.into_iter().map(|outcome| match outcome {
             Ok(produced) => Ok(produced.base_offset),
             Err(refusal) => Err(refusal.error.code()),
         });

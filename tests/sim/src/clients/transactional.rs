@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tailwater_broker::Broker;
 use tailwater_broker::metadata::TopicTarget;
-use tailwater_broker::produce::{ProducePart, ProduceRequest};
+use tailwater_broker::produce::ProduceTerms;
 use tailwater_broker::transaction::{
     AddPartitions, EndRequest, Partitions, ProducerTransaction, TransactionError,
 };
@@ -218,25 +218,14 @@ impl Turn<'_> {
     }
 
     async fn send(&self, tp: Tp, batch: BatchBuilder, transaction: u64, record: u64) {
-        let request = ProduceRequest {
-            acks: -1,
-            zstd_allowed: true,
-            internal_allowed: false,
-            transaction: Some(self.transaction()),
-            timeout: PRODUCE_TIMEOUT,
-            parts: [ProducePart {
-                topic: TopicTarget::Known(tp.0),
-                partition: tp.1,
-                records: Some(batch.build()),
-            }]
-            .into_iter()
-            .collect(),
-        };
-        let reply = self.broker.submit_produce(request).await;
+        let mut terms = ProduceTerms::new(-1, PRODUCE_TIMEOUT);
+        terms.transaction = Some(self.transaction());
+        let batch = (TopicTarget::Known(tp.0), tp.1, batch.build());
+        let reply = self.broker.submit_produce(terms, [batch]).await;
         let (client, id) = (self.client.clone(), self.id);
         spawn("transactional reply", async move {
-            let outcome = reply.await;
-            let is_written = outcome.parts.iter().all(Result::is_ok);
+            let outcome = reply.answered().await;
+            let is_written = outcome.iter().all(Result::is_ok);
             let mut producers = client.transactional.borrow_mut();
             let producer = producers.get_mut(&id);
             let own = producer.filter(|producer| producer.open == Some(transaction));
