@@ -41,7 +41,8 @@ struct Kept {
     is_on: bool,
     bytes: usize,
     count: usize,
-    blocks: [*mut u8; KEPT_COUNT],
+    /// Each with what it holds.
+    blocks: [(*mut u8, usize); KEPT_COUNT],
 }
 
 thread_local! {
@@ -51,7 +52,7 @@ thread_local! {
             is_on: false,
             bytes: 0,
             count: 0,
-            blocks: [ptr::null_mut(); KEPT_COUNT],
+            blocks: [(ptr::null_mut(), 0); KEPT_COUNT],
         })
     };
 }
@@ -90,19 +91,11 @@ fn usable(block: *mut u8) -> usize {
 }
 
 impl Kept {
-    /// The smallest block that holds `bytes` and is not much larger.
+    /// The block that was freed last, of those that hold `bytes` and are not much larger.
     fn take(&mut self, bytes: usize) -> Option<*mut u8> {
-        let mut best: Option<(usize, usize)> = None;
-        for (at, &block) in self.blocks[..self.count].iter().enumerate() {
-            let holds = usable(block);
-            if (bytes..=bytes + bytes / 8 + PAGE_BYTES).contains(&holds)
-                && best.is_none_or(|(_, least)| holds < least)
-            {
-                best = Some((at, holds));
-            }
-        }
-        let (at, holds) = best?;
-        self.bytes -= holds;
+        let fits = bytes..=bytes + bytes / 8 + PAGE_BYTES;
+        let mut kept = self.blocks[..self.count].iter();
+        let at = kept.rposition(|(_, holds)| fits.contains(holds))?;
         Some(self.remove(at))
     }
 
@@ -115,21 +108,21 @@ impl Kept {
         while self.count == KEPT_COUNT || (self.count > 0 && self.bytes + holds > KEPT_BYTES) {
             self.give_back_oldest();
         }
-        self.blocks[self.count] = block;
+        self.blocks[self.count] = (block, holds);
         self.count += 1;
         self.bytes += holds;
         true
     }
 
     fn give_back_oldest(&mut self) {
-        self.bytes -= usable(self.blocks[0]);
         let block = self.remove(0);
         // SAFETY: it came from the C library's allocator, and nobody has it any more.
         unsafe { libc::free(block.cast::<c_void>()) };
     }
 
     fn remove(&mut self, at: usize) -> *mut u8 {
-        let block = self.blocks[at];
+        let (block, holds) = self.blocks[at];
+        self.bytes -= holds;
         self.blocks.copy_within(at + 1..self.count, at);
         self.count -= 1;
         block

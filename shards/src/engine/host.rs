@@ -32,7 +32,7 @@ impl Clock {
         // SAFETY: `time` is ours, and is written to.
         let result = unsafe { libc::clock_gettime(self as libc::clockid_t, &mut time) };
         assert_eq!(result, 0, "each kernel has these clocks");
-        let (seconds, nanos) = (time.tv_sec.unsigned_abs(), time.tv_nsec.unsigned_abs());
+        let (seconds, nanos) = (time.tv_sec.cast_unsigned(), time.tv_nsec.cast_unsigned());
         seconds.wrapping_mul(1_000_000_000).wrapping_add(nanos)
     }
 }

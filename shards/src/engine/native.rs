@@ -54,6 +54,9 @@ use pass::Spinning;
 use queue::{Queue, TaskOf};
 use timers::{Timer, Timers};
 
+/// Longer than a poll takes.
+const FAR_NANOS: u64 = 100_000_000;
+
 /// The shard's handle.
 #[derive(Clone)]
 pub(crate) struct Shard {
@@ -209,7 +212,11 @@ impl Future for Sleep {
             }
             this.timer = None;
         }
-        if host::now_nanos() >= this.at_nanos {
+        // A timeout that lies far ahead is set without a look at the clock.
+        let ahead = this
+            .at_nanos
+            .saturating_sub(this.shard.inner.watch.upto_nanos());
+        if ahead < FAR_NANOS && host::now_nanos() >= this.at_nanos {
             return Poll::Ready(());
         }
         this.timer = Some(timers.set(this.at_nanos, cx.waker()));

@@ -17,12 +17,8 @@ const PARTS: u64 = 1 << PARTS_BITS;
 /// The bucket of a time.
 pub(super) fn bucket_of(nanos: u64) -> usize {
     let units = nanos >> UNIT_BITS;
-    if units < PARTS {
-        return units as usize;
-    }
-    let shift = units.ilog2() - PARTS_BITS;
-    let part = (units >> shift) - PARTS;
-    let bucket = u64::from(shift + 1) * PARTS + part;
+    let shift = (units | PARTS).ilog2() - PARTS_BITS;
+    let bucket = u64::from(shift) * PARTS + (units >> shift);
     (bucket as usize).min(BUCKETS - 1)
 }
 

@@ -82,6 +82,7 @@ pub struct StageTimes {
     nanos: [u64; STAGES],
     /// A bit for each stage that was passed.
     passed: u16,
+    total: u64,
 }
 
 impl StageTimes {
@@ -89,6 +90,7 @@ impl StageTimes {
     pub fn add(&mut self, stage: Stage, nanos: u64) {
         let cell = &mut self.nanos[stage as usize];
         *cell = cell.saturating_add(nanos);
+        self.total = self.total.saturating_add(nanos);
         self.passed |= 1 << stage as usize;
     }
 
@@ -100,9 +102,7 @@ impl StageTimes {
 
     /// The whole request.
     pub fn total(&self) -> u64 {
-        self.nanos
-            .iter()
-            .fold(0, |sum, nanos| sum.saturating_add(*nanos))
+        self.total
     }
 }
 
@@ -141,10 +141,10 @@ impl Kind {
     fn record(&self, times: &StageTimes) {
         let bucket = bucket_of(times.total());
         add(&self.totals[bucket], 1);
-        for (place, stage) in Stage::ALL.iter().enumerate() {
-            let Some(nanos) = times.of(*stage) else {
+        for (place, &nanos) in times.nanos.iter().enumerate() {
+            if times.passed & 1 << place == 0 {
                 continue;
-            };
+            }
             add(&self.stages_of_totals[bucket][place], nanos);
             let (cells, sum) = &self.stages[place];
             add(&cells[bucket_of(nanos)], 1);

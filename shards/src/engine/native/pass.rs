@@ -179,11 +179,6 @@ impl Shard {
 
     /// No task is ready: looks on, or sleeps, until something comes.
     fn rest(&self) {
-        self.wait();
-        self.inner.watch.begins();
-    }
-
-    fn wait(&self) {
         match self.inner.poll {
             Poll::Park => self.sleep(),
             Poll::Spin => {
@@ -229,6 +224,7 @@ impl Shard {
                 }
             }
             if self.has_something() {
+                inner.watch.begins();
                 return true;
             }
             looks += 1;

@@ -258,6 +258,13 @@ impl Log {
     #[must_use]
     pub fn ticket_of(&self, offset: i64) -> Option<Ticket> {
         let state = self.inner.state.borrow();
+        // Mostly it is the record that was appended last.
+        if let Some((end, ticket)) = state.tickets.back()
+            && *end == offset + 1
+            && offset >= self.inner.durable.get()
+        {
+            return Some(*ticket);
+        }
         let index = state.tickets.partition_point(|(end, _)| *end <= offset);
         let pending = offset >= self.inner.durable.get();
         state

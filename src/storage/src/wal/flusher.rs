@@ -13,7 +13,7 @@ use tailwater_shards::{Counter, Instant, count, now, sleep_until, spawn, timeout
 use super::cache::CachedRuns;
 use super::commit::{Built, Chain, Plan, build_carries, build_headers, build_items};
 use super::format::EntryKind;
-use super::gather::{CarryItem, Item, List, Span, partition_of};
+use super::gather::{CarryItem, Item, Span};
 use super::outgoing::Outgoing;
 use super::progress::{CarriedTo, Flight, Touched};
 use super::ring::{For, Placement};
@@ -29,7 +29,7 @@ const HELD_APART: Duration = Duration::from_micros(250);
 
 /// What the flusher finds to do.
 enum Step {
-    Commit(Box<Outgoing>),
+    Commit(Outgoing),
     /// Nothing until somebody rings.
     Wait,
     /// The same, or until then.
@@ -79,9 +79,9 @@ impl Wal {
             let rung = self.bells.work.notified();
             match self.next_step() {
                 Step::Commit(outgoing) => {
-                    self.outbox.spacing.leaves(now());
+                    self.outbox.spacing.leaves(outgoing.built);
                     self.stage_if_wanted();
-                    self.send(*outgoing);
+                    self.send(outgoing);
                 }
                 Step::Wait => rung.await,
                 Step::WaitUntil(next) => {
@@ -152,7 +152,7 @@ impl Wal {
             }
         }
         if let Some(outgoing) = self.next_commit() {
-            return Step::Commit(Box::new(outgoing));
+            return Step::Commit(outgoing);
         }
         let waiting = !self.gather.borrow().is_empty();
         let settled = self.progress.borrow().is_settled();
@@ -163,7 +163,7 @@ impl Wal {
         match (waiting, settled, uncovered) {
             (true, ..) | (false, false, _) => Step::Wait,
             (false, true, true) if self.stopping.get() => match self.cover() {
-                Some(outgoing) => Step::Commit(Box::new(outgoing)),
+                Some(outgoing) => Step::Commit(outgoing),
                 None => Step::Stop,
             },
             (false, true, true) => Step::CoverSoon,
@@ -239,26 +239,18 @@ impl Wal {
         let built = build_items(&mut plan, &list.items, self.chain_at(&placement));
         let mut metadata_end = 0;
         for item in &list.items {
-            if let Some(tp) = partition_of(item) {
-                placement.file.note(tp);
-            }
             if let Item::Metadata { number, .. } = item {
                 metadata_end = number + 1;
                 placement.file.metadata_end.set(metadata_end);
             }
         }
         let touched = self.place_runs(&plan, &placement, &built);
-        let List {
-            seq,
-            urgent,
-            cached,
-            ..
-        } = list;
+        self.gather.borrow_mut().recycle(list.items);
         self.bells.room.notify_all();
         let content = Content {
-            completes: seq,
-            urgent,
-            cached,
+            completes: list.seq,
+            urgent: list.urgent,
+            cached: list.cached,
             touched,
             carried: Vec::new(),
             metadata_end,
@@ -388,6 +380,7 @@ impl Wal {
         for entry in &plan.entries {
             let Some(log) = &entry.log else { continue };
             let header = &entry.header;
+            placement.file.note(header.tp);
             if !header.kind.is_run() {
                 touched.push(Touched {
                     log: log.clone(),

@@ -10,7 +10,9 @@ use tailwater_shards::sync::Notify;
 
 use super::format::{COMMIT_HEADER_BYTES, ENTRY_HEADER_BYTES, EntryHeader};
 use super::tenant::Tenant;
-use crate::ids::{Timeline, TopicPartition};
+use crate::ids::Timeline;
+
+const SPARE_ITEMS_MAX: usize = 256;
 
 /// Where a batch or run stands in its partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -165,6 +167,8 @@ pub(crate) struct List {
 pub(crate) struct Gather {
     lists: VecDeque<List>,
     carries: VecDeque<CarryItem>,
+    /// Room for the next list: for [`SPARE_ITEMS_MAX`] at most.
+    spare: Vec<Item>,
     next_seq: u64,
     bytes: usize,
 }
@@ -180,7 +184,7 @@ impl Gather {
             let seq = self.next_seq;
             let list = List {
                 seq,
-                items: Vec::new(),
+                items: std::mem::take(&mut self.spare),
                 bytes: COMMIT_HEADER_BYTES,
                 urgent: false,
                 cached: false,
@@ -205,6 +209,13 @@ impl Gather {
         let list = self.lists.pop_front()?;
         self.bytes -= list.bytes - COMMIT_HEADER_BYTES;
         Some(list)
+    }
+
+    /// Drops the items of a list that is in its commit, and keeps their room.
+    pub(crate) fn recycle(&mut self, mut items: Vec<Item>) {
+        items.clear();
+        items.shrink_to(SPARE_ITEMS_MAX);
+        self.spare = items;
     }
 
     /// Puts back a list that found no room.
@@ -268,13 +279,5 @@ impl Gather {
     pub(crate) fn clear(&mut self) {
         self.lists.clear();
         self.carries.clear();
-    }
-}
-
-/// The partition whose place an item changes, for the file's notes.
-pub(crate) fn partition_of(item: &Item) -> Option<TopicPartition> {
-    match item {
-        Item::Batch { log, .. } | Item::Mark { log, .. } => Some(log.topic_partition()),
-        Item::Metadata { .. } => None,
     }
 }

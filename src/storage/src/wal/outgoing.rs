@@ -173,6 +173,9 @@ impl Wal {
     /// The commits that have waited longest, as many as one write takes.
     fn next_held(&self) -> Option<Outgoing> {
         let mut held = self.outbox.held.borrow_mut();
+        if held.len() < 2 {
+            return held.pop_front();
+        }
         let mut bytes = 0;
         let mut parts: Vec<Outgoing> = Vec::new();
         while let Some(next) = held.front() {
@@ -340,6 +343,9 @@ impl Wal {
 
     /// Somebody waits for the ticket to be durable, write-cached or not.
     pub(super) fn want_durable(self: &Wal, ticket: Ticket) {
+        if ticket.0 > self.chain.get().last_completes {
+            return self.gather.borrow_mut().make_urgent(ticket.0);
+        }
         let kick = {
             let mut progress = self.progress.borrow_mut();
             if progress.durable_ticket >= ticket.0 {
@@ -348,9 +354,8 @@ impl Wal {
             let before = progress.sync_wanted;
             progress.want_sync_of(ticket.0).filter(|id| *id > before)
         };
-        match kick {
-            Some(_) => self.cached_now(),
-            None => self.gather.borrow_mut().make_urgent(ticket.0),
+        if kick.is_some() {
+            self.cached_now();
         }
     }
 

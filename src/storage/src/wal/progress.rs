@@ -22,6 +22,7 @@ use super::gather::CarryItem;
 use super::tenant::Tenant;
 
 /// A log whose end moves when its commit does.
+#[derive(Clone)]
 pub(crate) struct Touched {
     pub(crate) log: Rc<dyn Tenant>,
     /// Set for runs; a log start moves no end.
@@ -128,7 +129,13 @@ impl Waiters {
     }
 
     pub(crate) fn forget(&mut self, ticket: u64, id: u64) {
-        if let Ok(at) = self.index_of((ticket, id)) {
+        // Mostly it has been woken, with all before it.
+        if self
+            .waiting
+            .front()
+            .is_some_and(|first| first.place.0 <= ticket)
+            && let Ok(at) = self.index_of((ticket, id))
+        {
             self.waiting.remove(at);
         }
     }
@@ -138,12 +145,8 @@ impl Waiters {
     }
 
     fn take_upto(&mut self, ticket: u64, into: &mut Wakers) {
-        while self
-            .waiting
-            .front()
-            .is_some_and(|first| first.place.0 <= ticket)
-        {
-            into.extend(self.waiting.pop_front().map(|first| first.waker));
+        while let Some(first) = self.waiting.pop_front_if(|first| first.place.0 <= ticket) {
+            into.push(first.waker);
         }
     }
 
@@ -346,13 +349,7 @@ impl Progress {
             }
             self.kept_prefix += 1;
             self.written_ticket = flight.completes;
-            let moved = flight.touched.iter().map(|t| Touched {
-                log: t.log.clone(),
-                end: t.end,
-                log_start: t.log_start,
-                bytes: t.bytes,
-            });
-            advance.written.extend(moved);
+            advance.written.extend(flight.touched.iter().cloned());
         }
         let on_disk = |flight: &Flight| flight.written;
         while self.flights.get(self.written_prefix).is_some_and(on_disk) {

@@ -65,8 +65,7 @@ impl Times {
 
     fn change(&self, id: u64, change: impl FnOnce(&mut CommitTimes)) {
         let mut entries = self.entries.borrow_mut();
-        let at = entries.partition_point(|entry| entry.id < id);
-        if let Some(entry) = entries.get_mut(at).filter(|entry| entry.id == id) {
+        if let Some(entry) = entries.iter_mut().rfind(|entry| entry.id == id) {
             change(&mut entry.times);
         }
     }
@@ -74,7 +73,9 @@ impl Times {
     /// Those of the commit that held the ticket.
     pub(super) fn of(&self, ticket: u64) -> CommitTimes {
         let entries = self.entries.borrow();
-        let at = entries.partition_point(|entry| entry.completes < ticket);
+        // It is among the last few.
+        let before = entries.iter().rposition(|entry| entry.completes < ticket);
+        let at = before.map_or(0, |before| before + 1);
         // Of one before the first that is kept nothing is known.
         let is_known = at > 0 || entries.len() < COMMITS_MAX;
         let entry = entries.get(at).filter(|_| is_known);
