@@ -215,6 +215,8 @@ impl Service for Router {
             body => self.answer(context, body, stages).boxed_local(),
         }
         .await;
+        // No longer charged.
+        request.context.client_id = None;
     }
 
     fn poll_reply(&self, exchange: &mut Exchange<Incoming>, cx: &mut Context<'_>) -> Poll<()> {

@@ -220,11 +220,8 @@ fn an_announced_length_costs_nothing_until_its_bytes_come() {
             let held = offered_max.get().max(READ_STEP_BYTES);
             let bound = READ_STEP_BYTES.max(FRAME_GROWTH_FACTOR * arrived);
             assert!(held <= bound, "{held} for {arrived}");
-            assert_eq!(
-                memory.available(),
-                MEMORY,
-                "given back with the reader's future"
-            );
+            frames.forget();
+            assert_eq!(memory.available(), MEMORY, "given back");
         }
     });
 }

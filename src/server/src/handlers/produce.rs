@@ -90,6 +90,8 @@ pub(crate) fn poll_reply(
         0 => reply.then_close = produce.outcomes().any(Result::is_err),
         _ => reply.answer = answer(shard, &context.header, request, produce, wait_ms),
     }
+    // What the frame's charge stood for goes with it: the reply may wait long for its reader.
+    context.client_id = None;
     incoming.body = None;
     incoming.produce = None;
     context.admission.get_mut().release_frame();

@@ -6,6 +6,7 @@ mod response;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use request::PartitionCost;
 pub use request::{ProducePartition, ProduceRequest, ProduceTopic};
 pub use response::{
     CurrentLeader, ProduceAnswer, ProducePartitionResponse, ProduceResponse, ProduceTopicResponse,

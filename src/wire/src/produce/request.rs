@@ -40,6 +40,10 @@ pub struct ProducePartition {
     pub records: Option<Bytes>,
 }
 
+/// What a partition counts against the limit of decoded memory: its own structure, and its outcome until the request
+/// is answered. Partitions with a batch never reach the limit; some fifty without any do.
+pub(crate) type PartitionCost = [u8; 512];
+
 /// The first version that names topics by their ids.
 pub(super) const TOPIC_IDS_FROM: i16 = 13;
 
@@ -85,7 +89,7 @@ fn partitions(
     body: &Bytes,
 ) -> Result<SmallVec<[ProducePartition; 1]>, WireError> {
     let partition_bytes_min = 4 + lengths.array_bytes_min() + tag_bytes;
-    let count = reader.count(lengths, partition_bytes_min, size_of::<ProducePartition>())?;
+    let count = reader.count(lengths, partition_bytes_min, size_of::<PartitionCost>())?;
     let mut partitions = SmallVec::with_capacity(count);
     for _ in 0..count {
         let index = reader.i32()?;

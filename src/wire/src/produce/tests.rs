@@ -266,3 +266,13 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_crowd_of_partitions_without_batches_is_refused() {
+    let decoded = |batch_bytes: u8| {
+        let head = b"\xff\xff\0\x01\0\0\0\0\0\0\0\x01\0\x01t\0\0\x10\0";
+        let part = [&[0; 7][..], &[batch_bytes], &vec![0; batch_bytes.into()]].concat();
+        ProduceRequest::decode(3, &[&head[..], &part.repeat(4096)].concat().into())
+    };
+    assert!(decoded(0).is_err() && decoded(61).is_ok());
+}

@@ -9,7 +9,7 @@ use crate::fetch::{FetchPartition, FetchTopic, ForgottenTopic};
 use crate::markers::TxnMarker;
 use crate::messages as m;
 use crate::primitives::Lengths;
-use crate::produce::{ProducePartition, ProduceTopic};
+use crate::produce::{PartitionCost, ProduceTopic};
 
 /// How a field lies on the wire.
 #[derive(Debug)]
@@ -114,167 +114,74 @@ impl Table {
     }
 }
 
-/// What a structure in an array takes in memory, by the path of the array's name.
-///
-/// A size for each path rather than a guess from the fields: the codec's structures hold the fields
-/// of all versions, with a map for tagged fields in each.
-pub(super) fn element_bytes(api: ApiKey, path: &str) -> Option<usize> {
-    Some(match (api, path) {
-        (ApiKey::Produce, "topic_data") => size_of::<ProduceTopic>(),
-        (ApiKey::Produce, "topic_data.partition_data") => size_of::<ProducePartition>(),
-        (ApiKey::Fetch, "topics") => size_of::<FetchTopic>(),
-        (ApiKey::Fetch, "topics.partitions") => size_of::<FetchPartition>(),
-        (ApiKey::Fetch, "forgotten_topics_data") => size_of::<ForgottenTopic>(),
-        (ApiKey::ListOffsets, "topics") => size_of::<m::list_offsets_request::ListOffsetsTopic>(),
-        (ApiKey::ListOffsets, "topics.partitions") => {
-            size_of::<m::list_offsets_request::ListOffsetsPartition>()
+macro_rules! elements {
+    ($($api:ident $path:pat => $element:ty;)*) => {
+        /// What a structure in an array takes in memory, by the path of the array's name.
+        ///
+        /// A size for each path rather than a guess from the fields: the codec's structures hold the fields
+        /// of all versions, with a map for tagged fields in each.
+        pub(super) fn element_bytes(api: ApiKey, path: &str) -> Option<usize> {
+            match (api, path) {
+                $((ApiKey::$api, $path) => Some(size_of::<$element>()),)*
+                _ => None,
+            }
         }
-        (ApiKey::Metadata, "topics") => size_of::<m::metadata_request::MetadataRequestTopic>(),
-        (ApiKey::CreateTopics, "topics") => size_of::<m::create_topics_request::CreatableTopic>(),
-        (ApiKey::CreateTopics, "topics.assignments") => {
-            size_of::<m::create_topics_request::CreatableReplicaAssignment>()
-        }
-        (ApiKey::CreateTopics, "topics.configs") => {
-            size_of::<m::create_topics_request::CreatableTopicConfig>()
-        }
-        (ApiKey::DeleteTopics, "topics") => size_of::<m::delete_topics_request::DeleteTopicState>(),
-        (ApiKey::DeleteRecords, "topics") => {
-            size_of::<m::delete_records_request::DeleteRecordsTopic>()
-        }
-        (ApiKey::DeleteRecords, "topics.partitions") => {
-            size_of::<m::delete_records_request::DeleteRecordsPartition>()
-        }
-        (ApiKey::OffsetForLeaderEpoch, "topics") => {
-            size_of::<m::offset_for_leader_epoch_request::OffsetForLeaderTopic>()
-        }
-        (ApiKey::OffsetForLeaderEpoch, "topics.partitions") => {
-            size_of::<m::offset_for_leader_epoch_request::OffsetForLeaderPartition>()
-        }
-        (ApiKey::DescribeConfigs, "resources") => {
-            size_of::<m::describe_configs_request::DescribeConfigsResource>()
-        }
-        (ApiKey::AlterConfigs, "resources") => {
-            size_of::<m::alter_configs_request::AlterConfigsResource>()
-        }
-        (ApiKey::AlterConfigs, "resources.configs") => {
-            size_of::<m::alter_configs_request::AlterableConfig>()
-        }
-        (ApiKey::DescribeLogDirs, "topics") => {
-            size_of::<m::describe_log_dirs_request::DescribableLogDirTopic>()
-        }
-        (ApiKey::CreatePartitions, "topics") => {
-            size_of::<m::create_partitions_request::CreatePartitionsTopic>()
-        }
-        (ApiKey::CreatePartitions, "topics.assignments") => {
-            size_of::<m::create_partitions_request::CreatePartitionsAssignment>()
-        }
-        (ApiKey::IncrementalAlterConfigs, "resources") => {
-            size_of::<m::incremental_alter_configs_request::AlterConfigsResource>()
-        }
-        (ApiKey::IncrementalAlterConfigs, "resources.configs") => {
-            size_of::<m::incremental_alter_configs_request::AlterableConfig>()
-        }
-        (ApiKey::DescribeTopicPartitions, "topics") => {
-            size_of::<m::describe_topic_partitions_request::TopicRequest>()
-        }
-        _ => return group_element_bytes(api, path),
-    })
+    };
 }
 
-/// The same for the APIs of transactions.
-fn transaction_element_bytes(api: ApiKey, path: &str) -> Option<usize> {
-    Some(match (api, path) {
-        (ApiKey::AddPartitionsToTxn, "transactions") => {
-            size_of::<m::add_partitions_to_txn_request::AddPartitionsToTxnTransaction>()
-        }
-        (ApiKey::AddPartitionsToTxn, "transactions.topics" | "v3_and_below_topics") => {
-            size_of::<m::add_partitions_to_txn_request::AddPartitionsToTxnTopic>()
-        }
-        (ApiKey::WriteTxnMarkers, "markers") => size_of::<TxnMarker>(),
-        (ApiKey::WriteTxnMarkers, "markers.topics") => size_of::<(StrBytes, Vec<i32>)>(),
-        (ApiKey::TxnOffsetCommit, "topics") => {
-            size_of::<m::txn_offset_commit_request::TxnOffsetCommitRequestTopic>()
-        }
-        (ApiKey::TxnOffsetCommit, "topics.partitions") => {
-            size_of::<m::txn_offset_commit_request::TxnOffsetCommitRequestPartition>()
-        }
-        (ApiKey::DescribeProducers, "topics") => {
-            size_of::<m::describe_producers_request::TopicRequest>()
-        }
-        _ => return security_element_bytes(api, path),
-    })
-}
-
-/// The same for the APIs of groups.
-fn group_element_bytes(api: ApiKey, path: &str) -> Option<usize> {
-    Some(match (api, path) {
-        (ApiKey::OffsetCommit, "topics") => {
-            size_of::<m::offset_commit_request::OffsetCommitRequestTopic>()
-        }
-        (ApiKey::OffsetCommit, "topics.partitions") => {
-            size_of::<m::offset_commit_request::OffsetCommitRequestPartition>()
-        }
-        (ApiKey::JoinGroup, "protocols") => {
-            size_of::<m::join_group_request::JoinGroupRequestProtocol>()
-        }
-        (ApiKey::LeaveGroup, "members") => size_of::<m::leave_group_request::MemberIdentity>(),
-        (ApiKey::SyncGroup, "assignments") => {
-            size_of::<m::sync_group_request::SyncGroupRequestAssignment>()
-        }
-        (ApiKey::OffsetDelete, "topics") => {
-            size_of::<m::offset_delete_request::OffsetDeleteRequestTopic>()
-        }
-        (ApiKey::OffsetDelete, "topics.partitions") => {
-            size_of::<m::offset_delete_request::OffsetDeleteRequestPartition>()
-        }
-        (ApiKey::ConsumerGroupHeartbeat, "topic_partitions") => {
-            size_of::<m::consumer_group_heartbeat_request::TopicPartitions>()
-        }
-        (ApiKey::OffsetFetch, "topics") => {
-            size_of::<m::offset_fetch_request::OffsetFetchRequestTopic>()
-        }
-        (ApiKey::OffsetFetch, "groups") => {
-            size_of::<m::offset_fetch_request::OffsetFetchRequestGroup>()
-        }
-        (ApiKey::OffsetFetch, "groups.topics") => {
-            size_of::<m::offset_fetch_request::OffsetFetchRequestTopics>()
-        }
-        _ => return transaction_element_bytes(api, path),
-    })
-}
-
-/// The same for the APIs of users and of what they may do.
-fn security_element_bytes(api: ApiKey, path: &str) -> Option<usize> {
-    Some(match (api, path) {
-        (ApiKey::CreateAcls, "creations") => size_of::<m::create_acls_request::AclCreation>(),
-        (ApiKey::DeleteAcls, "filters") => size_of::<m::delete_acls_request::DeleteAclsFilter>(),
-        (ApiKey::CreateDelegationToken, "renewers") => {
-            size_of::<m::create_delegation_token_request::CreatableRenewers>()
-        }
-        (ApiKey::DescribeDelegationToken, "owners") => {
-            size_of::<m::describe_delegation_token_request::DescribeDelegationTokenOwner>()
-        }
-        (ApiKey::DescribeClientQuotas, "components") => {
-            size_of::<m::describe_client_quotas_request::ComponentData>()
-        }
-        (ApiKey::AlterClientQuotas, "entries") => {
-            size_of::<m::alter_client_quotas_request::EntryData>()
-        }
-        (ApiKey::AlterClientQuotas, "entries.entity") => {
-            size_of::<m::alter_client_quotas_request::EntityData>()
-        }
-        (ApiKey::AlterClientQuotas, "entries.ops") => {
-            size_of::<m::alter_client_quotas_request::OpData>()
-        }
-        (ApiKey::DescribeUserScramCredentials, "users") => {
-            size_of::<m::describe_user_scram_credentials_request::UserName>()
-        }
-        (ApiKey::AlterUserScramCredentials, "deletions") => {
-            size_of::<m::alter_user_scram_credentials_request::ScramCredentialDeletion>()
-        }
-        (ApiKey::AlterUserScramCredentials, "upsertions") => {
-            size_of::<m::alter_user_scram_credentials_request::ScramCredentialUpsertion>()
-        }
-        _ => return None,
-    })
+elements! {
+    Produce "topic_data" => ProduceTopic;
+    Produce "topic_data.partition_data" => PartitionCost;
+    Fetch "topics" => FetchTopic;
+    Fetch "topics.partitions" => FetchPartition;
+    Fetch "forgotten_topics_data" => ForgottenTopic;
+    ListOffsets "topics" => m::list_offsets_request::ListOffsetsTopic;
+    ListOffsets "topics.partitions" => m::list_offsets_request::ListOffsetsPartition;
+    Metadata "topics" => m::metadata_request::MetadataRequestTopic;
+    CreateTopics "topics" => m::create_topics_request::CreatableTopic;
+    CreateTopics "topics.assignments" => m::create_topics_request::CreatableReplicaAssignment;
+    CreateTopics "topics.configs" => m::create_topics_request::CreatableTopicConfig;
+    DeleteTopics "topics" => m::delete_topics_request::DeleteTopicState;
+    DeleteRecords "topics" => m::delete_records_request::DeleteRecordsTopic;
+    DeleteRecords "topics.partitions" => m::delete_records_request::DeleteRecordsPartition;
+    OffsetForLeaderEpoch "topics" => m::offset_for_leader_epoch_request::OffsetForLeaderTopic;
+    OffsetForLeaderEpoch "topics.partitions" => m::offset_for_leader_epoch_request::OffsetForLeaderPartition;
+    DescribeConfigs "resources" => m::describe_configs_request::DescribeConfigsResource;
+    AlterConfigs "resources" => m::alter_configs_request::AlterConfigsResource;
+    AlterConfigs "resources.configs" => m::alter_configs_request::AlterableConfig;
+    DescribeLogDirs "topics" => m::describe_log_dirs_request::DescribableLogDirTopic;
+    CreatePartitions "topics" => m::create_partitions_request::CreatePartitionsTopic;
+    CreatePartitions "topics.assignments" => m::create_partitions_request::CreatePartitionsAssignment;
+    IncrementalAlterConfigs "resources" => m::incremental_alter_configs_request::AlterConfigsResource;
+    IncrementalAlterConfigs "resources.configs" => m::incremental_alter_configs_request::AlterableConfig;
+    DescribeTopicPartitions "topics" => m::describe_topic_partitions_request::TopicRequest;
+    AddPartitionsToTxn "transactions" => m::add_partitions_to_txn_request::AddPartitionsToTxnTransaction;
+    AddPartitionsToTxn "transactions.topics" | "v3_and_below_topics" => m::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
+    WriteTxnMarkers "markers" => TxnMarker;
+    WriteTxnMarkers "markers.topics" => (StrBytes, Vec<i32>);
+    TxnOffsetCommit "topics" => m::txn_offset_commit_request::TxnOffsetCommitRequestTopic;
+    TxnOffsetCommit "topics.partitions" => m::txn_offset_commit_request::TxnOffsetCommitRequestPartition;
+    DescribeProducers "topics" => m::describe_producers_request::TopicRequest;
+    OffsetCommit "topics" => m::offset_commit_request::OffsetCommitRequestTopic;
+    OffsetCommit "topics.partitions" => m::offset_commit_request::OffsetCommitRequestPartition;
+    JoinGroup "protocols" => m::join_group_request::JoinGroupRequestProtocol;
+    LeaveGroup "members" => m::leave_group_request::MemberIdentity;
+    SyncGroup "assignments" => m::sync_group_request::SyncGroupRequestAssignment;
+    OffsetDelete "topics" => m::offset_delete_request::OffsetDeleteRequestTopic;
+    OffsetDelete "topics.partitions" => m::offset_delete_request::OffsetDeleteRequestPartition;
+    ConsumerGroupHeartbeat "topic_partitions" => m::consumer_group_heartbeat_request::TopicPartitions;
+    OffsetFetch "topics" => m::offset_fetch_request::OffsetFetchRequestTopic;
+    OffsetFetch "groups" => m::offset_fetch_request::OffsetFetchRequestGroup;
+    OffsetFetch "groups.topics" => m::offset_fetch_request::OffsetFetchRequestTopics;
+    CreateAcls "creations" => m::create_acls_request::AclCreation;
+    DeleteAcls "filters" => m::delete_acls_request::DeleteAclsFilter;
+    CreateDelegationToken "renewers" => m::create_delegation_token_request::CreatableRenewers;
+    DescribeDelegationToken "owners" => m::describe_delegation_token_request::DescribeDelegationTokenOwner;
+    DescribeClientQuotas "components" => m::describe_client_quotas_request::ComponentData;
+    AlterClientQuotas "entries" => m::alter_client_quotas_request::EntryData;
+    AlterClientQuotas "entries.entity" => m::alter_client_quotas_request::EntityData;
+    AlterClientQuotas "entries.ops" => m::alter_client_quotas_request::OpData;
+    DescribeUserScramCredentials "users" => m::describe_user_scram_credentials_request::UserName;
+    AlterUserScramCredentials "deletions" => m::alter_user_scram_credentials_request::ScramCredentialDeletion;
+    AlterUserScramCredentials "upsertions" => m::alter_user_scram_credentials_request::ScramCredentialUpsertion;
 }
