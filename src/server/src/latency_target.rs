@@ -160,10 +160,7 @@ mod tests {
     /// Blocks that a reader of old data got in twenty seconds, and what share the background has then,
     /// beside a producer whose acknowledgements are as late as its writes.
     fn backfilled(target: Duration, pressure: Pressure, class: IoClass) -> (u64, u32) {
-        const CREATE: OpenOptions = OpenOptions {
-            create_new: true,
-            write: true,
-        };
+        const CREATE: OpenOptions = OpenOptions::CREATE;
         let (read, share) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(0)));
         let told = Rc::new(RefCell::new((Rc::clone(&read), Rc::clone(&share))));
         let mut simulation = Simulation::new(7);

@@ -170,3 +170,6 @@ pub(crate) const LOGIN_MESSAGE_BYTES_MAX: usize = 4096;
 
 /// Logins of a shard whose passwords or tokens are proven at once. The others wait, as long as their clients do.
 pub(crate) const LOGINS_MAX: u64 = 16;
+
+/// How long a stop waits for the last entries of the audit log; then it says that they are lost.
+pub(crate) const AUDIT_STOP_MAX: Duration = Duration::from_secs(2);

@@ -27,7 +27,9 @@ use crate::gate::Gate;
 use crate::hand_out::HandOut;
 use crate::identity::Identity;
 use crate::latency_target;
-use crate::limits::{DRAIN_GATE_MAX, DRAIN_MAX, MESH_CAPACITY, STORAGE_SHUTDOWN_MAX};
+use crate::limits::{
+    AUDIT_STOP_MAX, DRAIN_GATE_MAX, DRAIN_MAX, MESH_CAPACITY, STORAGE_SHUTDOWN_MAX,
+};
 use crate::memory::MemoryPlan;
 use crate::seats::{Seat, Seats, Turned};
 use crate::security::{AuditSink, Entrance, upkeep};
@@ -406,8 +408,11 @@ impl Node {
         if let Some(servers) = servers {
             // All have the same.
             servers.of_all.registry.drain(DRAIN_MAX).await;
-            if let (Some(audit), Some(broker)) = (&servers.of_all.guard.audit, self.broker()) {
-                audit.flush(&broker, true).await;
+            if let Some(audit) = &servers.of_all.guard.audit {
+                let flushed = audit.flush(&servers.of_all.broker, true);
+                if timeout(AUDIT_STOP_MAX, flushed).await.is_err() {
+                    tracing::error!("the last entries of the audit log were not written in time");
+                }
             }
         }
         // Another shard's connections may still wait for this shard's storage.
