@@ -31,6 +31,24 @@ pub struct OpenOptions {
     pub write: bool,
 }
 
+impl OpenOptions {
+    /// A file that is there, for reading.
+    pub const READ: Self = Self {
+        create_new: false,
+        write: false,
+    };
+    /// A file that is there, for writing too.
+    pub const WRITE: Self = Self {
+        create_new: false,
+        write: true,
+    };
+    /// A new file.
+    pub const CREATE: Self = Self {
+        create_new: true,
+        write: true,
+    };
+}
+
 /// An open file of the current shard. Clones share the descriptor, which is closed when the
 /// last one is gone.
 ///
@@ -60,6 +78,19 @@ macro_rules! dispatch {
 }
 
 impl File {
+    /// Opens a file for writing, and makes it if there is none.
+    ///
+    /// # Errors
+    /// As [`File::open`].
+    pub async fn open_or_create(path: &Path) -> io::Result<File> {
+        match File::open(path, OpenOptions::CREATE).await {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+                File::open(path, OpenOptions::WRITE).await
+            }
+            other => other,
+        }
+    }
+
     /// Opens or makes the file at `path`.
     pub fn open(path: &Path, options: OpenOptions) -> LocalBoxFuture<'_, io::Result<File>> {
         Box::pin(async move {

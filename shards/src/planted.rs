@@ -9,9 +9,22 @@
 //! A bug stands at an edge: it leaves an effect out, or it [`twist`]s what goes into a rule or comes out of it.
 //! The rule itself reads as if there were no bugs.
 
-/// A mistake that somebody might make, by the place where it would sit.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Planted {
+macro_rules! planted {
+    ($($(#[$doc:meta])+ $variant:ident,)+) => {
+        /// A mistake that somebody might make, by the place where it would sit.
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+        pub enum Planted {
+            $($(#[$doc])+ $variant,)+
+        }
+
+        impl Planted {
+            /// All of them.
+            pub const ALL: [Planted; [$(Planted::$variant),+].len()] = [$(Planted::$variant),+];
+        }
+    };
+}
+
+planted! {
     /// WAL: a commit that was to be written durably is only written, and counts as durable.
     AckBeforeSync,
     /// WAL: a sync counts for what was written while it was under way.
@@ -169,87 +182,6 @@ pub enum Planted {
 }
 
 impl Planted {
-    /// All of them.
-    pub const ALL: [Planted; 77] = [
-        Planted::AckBeforeSync,
-        Planted::SyncCoversLaterWrites,
-        Planted::WalFreedTooEarly,
-        Planted::WalHeaderNotSynced,
-        Planted::WalDirectoryNotSynced,
-        Planted::WalFilledOver,
-        Planted::CarryLost,
-        Planted::EndNotWitnessed,
-        Planted::WitnessAhead,
-        Planted::StagingOverwritten,
-        Planted::StagingLeftBehind,
-        Planted::TornTailAccepted,
-        Planted::RotTakenForTornTail,
-        Planted::StaleCommitPastSeal,
-        Planted::TailServedBeforeSync,
-        Planted::GenerationNotDurable,
-        Planted::WrongOwnerAfterReshard,
-        Planted::DeletedTopicReplayed,
-        Planted::SegmentDirectoryNotSynced,
-        Planted::SegmentNotSynced,
-        Planted::HalfRunInSegment,
-        Planted::RecordLostAtRoll,
-        Planted::ReadStuckAtRoll,
-        Planted::TrimmedOneTooFar,
-        Planted::TrimmedBeforeLogStartDurable,
-        Planted::DamagedIndexTrusted,
-        Planted::TimeIndexOffByOne,
-        Planted::OldSegmentUnlinkedFirst,
-        Planted::TombstoneRemovedTooEarly,
-        Planted::NewestRecordDropped,
-        Planted::ActiveSegmentCleaned,
-        Planted::LastSequenceCleaned,
-        Planted::CheckpointNotSynced,
-        Planted::CheckpointPassesTail,
-        Planted::LogStartLostAtCheckpoint,
-        Planted::SnapshotSkipsMetadata,
-        Planted::SnapshotSkipsRecords,
-        Planted::DamagedSnapshotTrusted,
-        Planted::SnapshotAheadOfLog,
-        Planted::RetentionByClockJump,
-        Planted::CachedNeverFlushed,
-        Planted::AckOneBeforeWrite,
-        Planted::HighWatermarkTooFar,
-        Planted::HighWatermarkFollowsWritten,
-        Planted::FetchPassesHighWatermark,
-        Planted::FetchNotWoken,
-        Planted::DedupWindowOffByOne,
-        Planted::DuplicateAnsweredEarly,
-        Planted::SequenceGapAccepted,
-        Planted::ProducersForgotten,
-        Planted::ProducerIdsReused,
-        Planted::EpochNotRaised,
-        Planted::TopicIdReused,
-        Planted::CreateAnsweredEarly,
-        Planted::DeleteAnsweredEarly,
-        Planted::PartitionsAnsweredEarly,
-        Planted::ConfigAnsweredEarly,
-        Planted::LogStartAnsweredEarly,
-        Planted::GroupAnsweredEarly,
-        Planted::GroupEpochNotWritten,
-        Planted::LateCommitAnswered,
-        Planted::TransactionEndAnsweredEarly,
-        Planted::MarkersBeforeDecision,
-        Planted::DecisionForgotten,
-        Planted::AppendedBeforeJoined,
-        Planted::LateRecordTaken,
-        Planted::AbortedForgotten,
-        Planted::OpenTransactionRead,
-        Planted::AbortedOffsetsCount,
-        Planted::CachedNotSettled,
-        Planted::ZombieNotFenced,
-        Planted::TruncationNotCheckpointed,
-        Planted::OldTimelineReplayed,
-        Planted::ReadCrossesTruncation,
-        Planted::ProducersNotCutBack,
-        Planted::DivergenceIgnored,
-        Planted::DamagedBatchCopied,
-    ];
-
     /// Its name, as a command takes it.
     pub fn name(self) -> String {
         format!("{self:?}")
@@ -262,11 +194,6 @@ impl Planted {
             .find(|planted| planted.name() == name)
     }
 }
-
-const _: () = assert!(Planted::ALL.len() == Planted::DamagedBatchCopied as usize + 1);
-
-/// Whether switches are compiled in.
-pub const IS_COMPILED: bool = cfg!(feature = "planted");
 
 #[cfg(feature = "planted")]
 mod switch {

@@ -79,66 +79,141 @@ pub(crate) async fn create_topics(
 /// How long Metadata waits for topics that it creates.
 const AUTO_CREATE_WAIT_MAX: Duration = Duration::from_secs(30);
 
-pub(crate) async fn auto_create_topics(
-    broker: &Rc<Inner>,
-    names: Vec<Arc<str>>,
-) -> Vec<(Arc<str>, Result<(), BrokerError>)> {
-    let enabled = broker.settings().auto_create_topics;
-    let mut refused = BTreeMap::new();
-    let mut topics = Vec::new();
-    for name in &names {
-        if let Err(error) = check_topic_name(name) {
-            refused.insert(name.to_string(), error);
-        } else if !enabled {
-            refused.insert(name.to_string(), BrokerError::UnknownTopicOrPartition);
-        } else if !topics
-            .iter()
-            .any(|topic: &CreateTopic| *topic.name == **name)
-        {
-            let own = INTERNAL_TOPICS.iter().find(|own| *own.name == **name);
-            topics.push(match own {
-                Some(own) => internal_topic(own, &broker.settings()),
-                None => CreateTopic {
-                    name: name.to_string(),
-                    num_partitions: -1,
-                    replication_factor: -1,
-                    assignments: Vec::new(),
-                    configs: Vec::new(),
-                },
-            });
+impl Broker {
+    /// Creates topics because Metadata asked for them, if `auto.create.topics.enable` says so;
+    /// one outcome for each name. The image has them afterwards.
+    pub async fn auto_create_topics(
+        &self,
+        names: Vec<Arc<str>>,
+    ) -> Vec<(Arc<str>, Result<(), BrokerError>)> {
+        let broker = &self.inner;
+        let enabled = broker.settings().auto_create_topics;
+        let mut refused = BTreeMap::new();
+        let mut topics = Vec::new();
+        for name in &names {
+            if let Err(error) = check_topic_name(name) {
+                refused.insert(name.to_string(), error);
+            } else if !enabled {
+                refused.insert(name.to_string(), BrokerError::UnknownTopicOrPartition);
+            } else if !topics
+                .iter()
+                .any(|topic: &CreateTopic| *topic.name == **name)
+            {
+                let own = INTERNAL_TOPICS.iter().find(|own| *own.name == **name);
+                topics.push(match own {
+                    Some(own) => internal_topic(own, &broker.settings()),
+                    None => CreateTopic {
+                        name: name.to_string(),
+                        num_partitions: -1,
+                        replication_factor: -1,
+                        assignments: Vec::new(),
+                        configs: Vec::new(),
+                    },
+                });
+            }
         }
-    }
-    if !topics.is_empty() {
-        for (name, outcome) in create_topics(broker, topics, false, AUTO_CREATE_WAIT_MAX).await {
-            match outcome {
-                // Another client may have asked at the same time.
-                Ok(_) | Err(BrokerError::TopicAlreadyExists(_)) => {}
-                Err(error) => {
-                    refused.insert(name, error);
+        if !topics.is_empty() {
+            for (name, outcome) in create_topics(broker, topics, false, AUTO_CREATE_WAIT_MAX).await
+            {
+                match outcome {
+                    // Another client may have asked at the same time.
+                    Ok(_) | Err(BrokerError::TopicAlreadyExists(_)) => {}
+                    Err(error) => {
+                        refused.insert(name, error);
+                    }
                 }
             }
         }
+        let outcome = |name: Arc<str>| {
+            let refusal = refused.get(&*name).cloned();
+            (name, refusal.map_or(Ok(()), Err))
+        };
+        names.into_iter().map(outcome).collect()
     }
-    let outcome = |name: Arc<str>| {
-        let refusal = refused.get(&*name).cloned();
-        (name, refusal.map_or(Ok(()), Err))
-    };
-    names.into_iter().map(outcome).collect()
-}
 
-pub(crate) async fn delete_topics(
-    broker: &Rc<Inner>,
-    keys: Vec<TopicKey>,
-    wait_max: Duration,
-) -> Vec<DeletedTopic> {
-    let asked: BTreeSet<TopicKey> = keys.iter().cloned().collect();
-    match ask(broker, ControllerRequest::DeleteTopics { keys }, wait_max).await {
-        Ok(ControllerReply::TopicsDeleted(outcomes)) => outcomes,
-        Ok(other) => unreachable!("the reply belongs to the request: {other:?}"),
-        Err(error) => asked
-            .into_iter()
-            .map(|key| not_deleted(key, error.clone()))
-            .collect(),
+    /// Deletes topics: durable, and every owner has stopped, when it answers. A name or id that
+    /// the request has twice gets one outcome.
+    pub async fn delete_topics(
+        &self,
+        keys: Vec<TopicKey>,
+        wait_max: Duration,
+    ) -> Vec<DeletedTopic> {
+        let broker = &self.inner;
+        let asked: BTreeSet<TopicKey> = keys.iter().cloned().collect();
+        match ask(broker, ControllerRequest::DeleteTopics { keys }, wait_max).await {
+            Ok(ControllerReply::TopicsDeleted(outcomes)) => outcomes,
+            Ok(other) => unreachable!("the reply belongs to the request: {other:?}"),
+            Err(error) => asked
+                .into_iter()
+                .map(|key| not_deleted(key, error.clone()))
+                .collect(),
+        }
+    }
+
+    /// Adds partitions. A name that the request has twice gets one outcome.
+    pub async fn create_partitions(
+        &self,
+        topics: Vec<CreatePartitions>,
+        validate_only: bool,
+        wait_max: Duration,
+    ) -> Vec<(String, Result<(), BrokerError>)> {
+        let broker = &self.inner;
+        let names: BTreeSet<String> = topics.iter().map(|topic| topic.name.clone()).collect();
+        match ask(
+            broker,
+            ControllerRequest::CreatePartitions {
+                topics,
+                validate_only,
+            },
+            wait_max,
+        )
+        .await
+        {
+            Ok(ControllerReply::PartitionsCreated(outcomes)) => outcomes,
+            Ok(other) => unreachable!("the reply belongs to the request: {other:?}"),
+            Err(error) => names
+                .into_iter()
+                .map(|name| (name, Err(error.clone())))
+                .collect(),
+        }
+    }
+
+    /// Replaces overrides. A resource that the request has twice gets one outcome.
+    pub async fn alter_configs(
+        &self,
+        replacements: Vec<ConfigReplacement>,
+        validate_only: bool,
+    ) -> Vec<ConfigOutcome> {
+        let broker = &self.inner;
+        let resources = replacements
+            .iter()
+            .map(|one| one.resource.clone())
+            .collect();
+        let request = ControllerRequest::AlterConfigs {
+            replacements,
+            validate_only,
+        };
+        configs_altered(broker.control(request).await, resources)
+    }
+
+    /// Lists configurations; one outcome for each query, in order.
+    pub fn describe_configs(
+        &self,
+        queries: Vec<ConfigQuery>,
+        synonyms: bool,
+        documentation: bool,
+    ) -> Vec<Described> {
+        let (broker, reach) = (&self.inner, self.reach);
+        let describe = |query: ConfigQuery| {
+            let listing = Listing {
+                names: query.names.as_deref(),
+                synonyms,
+                documentation,
+            };
+            let entries = entries_of(broker, reach, &query.resource, listing);
+            (query.resource, entries)
+        };
+        queries.into_iter().map(describe).collect()
     }
 }
 
@@ -153,48 +228,6 @@ fn not_deleted(key: TopicKey, error: BrokerError) -> DeletedTopic {
         id,
         result: Err(error),
     }
-}
-
-pub(crate) async fn create_partitions(
-    broker: &Rc<Inner>,
-    topics: Vec<CreatePartitions>,
-    validate_only: bool,
-    wait_max: Duration,
-) -> Vec<(String, Result<(), BrokerError>)> {
-    let names: BTreeSet<String> = topics.iter().map(|topic| topic.name.clone()).collect();
-    match ask(
-        broker,
-        ControllerRequest::CreatePartitions {
-            topics,
-            validate_only,
-        },
-        wait_max,
-    )
-    .await
-    {
-        Ok(ControllerReply::PartitionsCreated(outcomes)) => outcomes,
-        Ok(other) => unreachable!("the reply belongs to the request: {other:?}"),
-        Err(error) => names
-            .into_iter()
-            .map(|name| (name, Err(error.clone())))
-            .collect(),
-    }
-}
-
-pub(crate) async fn alter_configs(
-    broker: &Rc<Inner>,
-    replacements: Vec<ConfigReplacement>,
-    validate_only: bool,
-) -> Vec<ConfigOutcome> {
-    let resources = replacements
-        .iter()
-        .map(|one| one.resource.clone())
-        .collect();
-    let request = ControllerRequest::AlterConfigs {
-        replacements,
-        validate_only,
-    };
-    configs_altered(broker.control(request).await, resources)
 }
 
 pub(crate) async fn incremental_alter_configs(
@@ -236,25 +269,6 @@ fn configs_altered(
 
 /// What one resource has.
 type Described = (ConfigResource, Result<Vec<ConfigEntry>, BrokerError>);
-
-pub(crate) fn describe_configs(
-    broker: &Inner,
-    reach: Reach,
-    queries: Vec<ConfigQuery>,
-    synonyms: bool,
-    documentation: bool,
-) -> Vec<Described> {
-    let describe = |query: ConfigQuery| {
-        let listing = Listing {
-            names: query.names.as_deref(),
-            synonyms,
-            documentation,
-        };
-        let entries = entries_of(broker, reach, &query.resource, listing);
-        (query.resource, entries)
-    };
-    queries.into_iter().map(describe).collect()
-}
 
 fn entries_of(
     broker: &Inner,

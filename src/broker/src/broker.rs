@@ -1,29 +1,21 @@
 //! The broker of one shard.
 
-use crate::config::{
-    BrokerSettings, ConfigChange, ConfigEntry, ConfigOutcome, ConfigQuery, ConfigReplacement,
-    ConfigResource,
-};
+use crate::config::{BrokerSettings, ConfigChange, ConfigOutcome};
 use crate::coordinator::{self, CoordinatorMemory, Coordinators, Hosted};
 use crate::fetch::{FetchOutcome, FetchRequest, Fetches, HeldReply, ReplyMemory};
 use crate::group::{self, GroupAnswer};
 use crate::messages::{ShardReply, ShardRequest};
 use crate::metadata::{
-    Controller, ControllerReply, ControllerRequest, ControllerService, CreatePartitions,
-    CreateTopic, CreateTopicOutcome, DeletedTopic, MetadataImage, MetadataState, Topic, TopicKey,
-    TopicTarget,
+    Controller, ControllerReply, ControllerRequest, ControllerService, CreateTopic,
+    CreateTopicOutcome, MetadataImage, MetadataState, Topic, TopicTarget,
 };
 use crate::nodes::Nodes;
-use crate::offsets::{
-    DeleteRecords, EpochEnd, EpochQuery, Isolation, LogDir, LogDirQuery, LowWatermark, OffsetFound,
-    OffsetQuery,
-};
 use crate::partition::PartitionFigures;
 use crate::partition_table::PartitionTable;
 use crate::produce::{Produce, ProduceTerms};
 use crate::producer_ids::{ProducerIds, fresh_producer_id};
 use crate::reach::Reach;
-use crate::{BrokerError, admin, fetch, offsets};
+use crate::{BrokerError, admin, fetch};
 use bytes::Bytes;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -275,34 +267,6 @@ impl Broker {
         self.inner.coordinator_memory.bytes()
     }
 
-    /// Looks up offsets; one outcome for each query, in order.
-    pub async fn list_offsets(
-        &self,
-        isolation: Isolation,
-        queries: Vec<OffsetQuery>,
-    ) -> Vec<Result<OffsetFound, BrokerError>> {
-        offsets::ask_list_offsets(&self.inner, self.reach, isolation, queries).await
-    }
-
-    /// Where leader epochs end; one outcome for each query, in order.
-    pub async fn epoch_ends(&self, queries: Vec<EpochQuery>) -> Vec<Result<EpochEnd, BrokerError>> {
-        offsets::ask_epoch_ends(&self.inner, self.reach, queries).await
-    }
-
-    /// Moves log starts up, durably; one outcome for each part, in order.
-    pub async fn delete_records(
-        &self,
-        parts: Vec<DeleteRecords>,
-        timeout: Duration,
-    ) -> Vec<LowWatermark> {
-        offsets::ask_delete_records(&self.inner, self.reach, parts, timeout).await
-    }
-
-    /// Sizes of partitions; of this shard's only if it answers for itself alone.
-    pub async fn describe_log_dirs(&self, query: LogDirQuery) -> Result<LogDir, BrokerError> {
-        offsets::ask_log_dirs(&self.inner, self.reach, query).await
-    }
-
     /// Creates topics: durable and known to all shards when it answers. A name that the request
     /// has twice gets one outcome.
     pub async fn create_topics(
@@ -312,50 +276,6 @@ impl Broker {
         timeout: Duration,
     ) -> Vec<CreateTopicOutcome> {
         admin::create_topics(&self.inner, topics, validate_only, timeout).await
-    }
-
-    /// Creates topics because Metadata asked for them, if `auto.create.topics.enable` says so;
-    /// one outcome for each name. The image has them afterwards.
-    pub async fn auto_create_topics(
-        &self,
-        names: Vec<Arc<str>>,
-    ) -> Vec<(Arc<str>, Result<(), BrokerError>)> {
-        admin::auto_create_topics(&self.inner, names).await
-    }
-
-    /// Deletes topics: durable, and every owner has stopped, when it answers. A name or id that
-    /// the request has twice gets one outcome.
-    pub async fn delete_topics(&self, keys: Vec<TopicKey>, timeout: Duration) -> Vec<DeletedTopic> {
-        admin::delete_topics(&self.inner, keys, timeout).await
-    }
-
-    /// Adds partitions. A name that the request has twice gets one outcome.
-    pub async fn create_partitions(
-        &self,
-        topics: Vec<CreatePartitions>,
-        validate_only: bool,
-        timeout: Duration,
-    ) -> Vec<(String, Result<(), BrokerError>)> {
-        admin::create_partitions(&self.inner, topics, validate_only, timeout).await
-    }
-
-    /// Lists configurations; one outcome for each query, in order.
-    pub fn describe_configs(
-        &self,
-        queries: Vec<ConfigQuery>,
-        synonyms: bool,
-        documentation: bool,
-    ) -> Vec<(ConfigResource, Result<Vec<ConfigEntry>, BrokerError>)> {
-        admin::describe_configs(&self.inner, self.reach, queries, synonyms, documentation)
-    }
-
-    /// Replaces overrides. A resource that the request has twice gets one outcome.
-    pub async fn alter_configs(
-        &self,
-        changes: Vec<ConfigReplacement>,
-        validate_only: bool,
-    ) -> Vec<ConfigOutcome> {
-        admin::alter_configs(&self.inner, changes, validate_only).await
     }
 
     /// Changes overrides one by one. A resource that the request has twice gets one outcome.
@@ -384,26 +304,6 @@ impl Broker {
         asks: Vec<(Arc<str>, tailwater_group::Request)>,
     ) -> Vec<GroupAnswer> {
         group::ask_groups(&self.inner, self.reach, asks).await
-    }
-
-    /// Asks the coordinator of a group what may wait for other members: a join or a sync.
-    /// `taken` is called as soon as the coordinator has the request: what it keeps counts there then.
-    /// Dropping the future forgets it.
-    pub async fn ask_group_and_wait(
-        &self,
-        group: &str,
-        request: tailwater_group::Request,
-        taken: impl FnOnce(),
-    ) -> GroupAnswer {
-        group::ask_group_and_wait(&self.inner, self.reach, group, request, taken).await
-    }
-
-    /// The groups of all coordinators; of this shard's only if it answers for itself alone.
-    pub async fn list_groups(
-        &self,
-        filters: tailwater_group::ListGroups,
-    ) -> Result<Vec<tailwater_group::Listed>, tailwater_group::GroupError> {
-        group::list_groups(&self.inner, self.reach, filters).await
     }
 
     /// What went through the partitions of this shard.

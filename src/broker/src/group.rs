@@ -10,7 +10,7 @@ use tailwater_group::{
 };
 use tailwater_shards::planted::{self, Planted};
 
-use crate::broker::Inner;
+use crate::broker::{Broker, Inner};
 use crate::coordinator::{
     Answered, Ask, Coordinators, Hosted, InternalTopic, ask, ask_all, ask_parked,
 };
@@ -95,28 +95,29 @@ pub(crate) async fn ask_groups(
         .collect()
 }
 
-/// Asks what may wait for other members. Dropping the future forgets it.
-pub(crate) async fn ask_group_and_wait(
-    broker: &Rc<Inner>,
-    reach: Reach,
-    group: &str,
-    request: Request,
-    taken: impl FnOnce(),
-) -> GroupAnswer {
-    let answer = ask_parked::<Groups>(broker, reach, group, request, taken).await;
-    answer.map_err(Trouble::into)
-}
+impl Broker {
+    /// Asks the coordinator of a group what may wait for other members: a join or a sync.
+    /// `taken` is called as soon as the coordinator has the request: what it keeps counts there then.
+    /// Dropping the future forgets it.
+    pub async fn ask_group_and_wait(
+        &self,
+        group: &str,
+        request: Request,
+        taken: impl FnOnce(),
+    ) -> GroupAnswer {
+        let (broker, reach) = (&self.inner, self.reach);
+        let answer = ask_parked::<Groups>(broker, reach, group, request, taken).await;
+        answer.map_err(Trouble::into)
+    }
 
-/// Lists the groups of all shards within reach.
-pub(crate) async fn list_groups(
-    broker: &Rc<Inner>,
-    reach: Reach,
-    filters: ListGroups,
-) -> Result<Vec<Listed>, GroupError> {
-    let replies = ask_all::<Groups>(broker, reach, Request::List(filters)).await?;
-    let listed = replies.into_iter().map(|reply| match reply {
-        Reply::Listed(listed) => listed,
-        other => unreachable!("the reply belongs to the request: {other:?}"),
-    });
-    Ok(listed.flatten().collect())
+    /// The groups of all coordinators; of this shard's only if it answers for itself alone.
+    pub async fn list_groups(&self, filters: ListGroups) -> Result<Vec<Listed>, GroupError> {
+        let (broker, reach) = (&self.inner, self.reach);
+        let replies = ask_all::<Groups>(broker, reach, Request::List(filters)).await?;
+        let listed = replies.into_iter().map(|reply| match reply {
+            Reply::Listed(listed) => listed,
+            other => unreachable!("the reply belongs to the request: {other:?}"),
+        });
+        Ok(listed.flatten().collect())
+    }
 }

@@ -160,11 +160,7 @@ impl FileHeader {
 /// Reads a file's first block. One that stays unreadable reads as nothing.
 pub(crate) async fn read_first_block(path: &Path) -> Result<Bytes, StorageError> {
     use tailwater_shards::{File, OpenOptions};
-    let options = OpenOptions {
-        create_new: false,
-        write: false,
-    };
-    let file = File::open(path, options)
+    let file = File::open(path, OpenOptions::READ)
         .await
         .map_err(StorageError::io("cannot open", path))?;
     let mut patience = Patience::default();

@@ -54,11 +54,7 @@ impl Patience {
 
 /// A whole small file; blocks that stay unreadable come back as zeros.
 pub(crate) async fn read_whole(path: &Path) -> Result<Bytes, StorageError> {
-    let options = OpenOptions {
-        create_new: false,
-        write: false,
-    };
-    let file = File::open(path, options)
+    let file = File::open(path, OpenOptions::READ)
         .await
         .map_err(StorageError::io("cannot open", path))?;
     let size = file

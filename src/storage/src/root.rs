@@ -117,15 +117,9 @@ async fn write_new(path: &Path, header: &FileHeader) -> Result<(), StorageError>
         }
         _ => {}
     }
-    let file = File::open(
-        path,
-        OpenOptions {
-            create_new: true,
-            write: true,
-        },
-    )
-    .await
-    .map_err(StorageError::io("cannot create", path))?;
+    let file = File::open(path, OpenOptions::CREATE)
+        .await
+        .map_err(StorageError::io("cannot create", path))?;
     let block = header.encode().freeze();
     file.write_durable(IoClass::Maintenance, 0, &block)
         .await

@@ -39,10 +39,7 @@ const PIECE_HEADER_BYTES: usize = 16;
 /// A longer piece is none of ours.
 const PIECE_BYTES_MAX: usize = 64 << 20;
 
-const READ_ONLY: OpenOptions = OpenOptions {
-    create_new: false,
-    write: false,
-};
+const READ_ONLY: OpenOptions = OpenOptions::READ;
 
 /// What a snapshot says of its log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -170,11 +167,7 @@ impl Log {
             }
             _ => {}
         }
-        let options = OpenOptions {
-            create_new: true,
-            write: true,
-        };
-        File::open(&path, options)
+        File::open(&path, OpenOptions::CREATE)
             .await
             .map_err(StorageError::io("cannot create", &path))
     }

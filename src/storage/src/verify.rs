@@ -232,11 +232,7 @@ async fn verify_segment(
         position,
         what: what.to_owned(),
     };
-    let options = OpenOptions {
-        create_new: false,
-        write: false,
-    };
-    let file = File::open(path, options)
+    let file = File::open(path, OpenOptions::READ)
         .await
         .map_err(|error| damaged(0, &error.to_string()))?;
     let mut batches = Vec::new();

@@ -9,7 +9,7 @@ use super::{
     OffsetQuery, TopicSizes,
 };
 use crate::BrokerError;
-use crate::broker::Inner;
+use crate::broker::{Broker, Inner};
 use crate::messages::{ShardReply, ShardRequest};
 use crate::metadata::{MetadataImage, TopicTarget};
 use crate::producer_state::ActiveProducer;
@@ -22,63 +22,154 @@ use std::time::Duration;
 use tailwater_shards::{ShardId, timeout};
 use tailwater_storage::TopicPartition;
 
-/// ListOffsets.
-pub(crate) async fn ask_list_offsets(
-    broker: &Rc<Inner>,
-    reach: Reach,
-    isolation: Isolation,
-    queries: Vec<OffsetQuery>,
-) -> Vec<Result<OffsetFound, BrokerError>> {
-    let targets = queries
-        .iter()
-        .map(|query| resolve(broker, reach, query.topic, query.partition))
-        .collect();
-    scatter(broker, targets, queries, |owner, queries| {
-        let broker = broker.clone();
-        async move {
-            if owner == broker.shard {
-                return answer_list_offsets(broker, isolation, queries).await;
+impl Broker {
+    /// Looks up offsets; one outcome for each query, in order.
+    pub async fn list_offsets(
+        &self,
+        isolation: Isolation,
+        queries: Vec<OffsetQuery>,
+    ) -> Vec<Result<OffsetFound, BrokerError>> {
+        let (broker, reach) = (&self.inner, self.reach);
+        let targets = queries
+            .iter()
+            .map(|query| resolve(broker, reach, query.topic, query.partition))
+            .collect();
+        scatter(broker, targets, queries, |owner, queries| {
+            let broker = broker.clone();
+            async move {
+                if owner == broker.shard {
+                    return answer_list_offsets(broker, isolation, queries).await;
+                }
+                let count = queries.len();
+                let _turn = broker.disk_asks.acquire(1).await;
+                match broker
+                    .call(owner, ShardRequest::ListOffsets(isolation, queries))
+                    .await
+                {
+                    Ok(ShardReply::Offsets(outcomes)) => outcomes,
+                    _ => gone(count),
+                }
             }
-            let count = queries.len();
-            let _turn = broker.disk_asks.acquire(1).await;
-            match broker
-                .call(owner, ShardRequest::ListOffsets(isolation, queries))
-                .await
-            {
-                Ok(ShardReply::Offsets(outcomes)) => outcomes,
-                _ => gone(count),
-            }
-        }
-        .boxed_local()
-    })
-    .await
-}
+            .boxed_local()
+        })
+        .await
+    }
 
-/// OffsetForLeaderEpoch.
-pub(crate) async fn ask_epoch_ends(
-    broker: &Rc<Inner>,
-    reach: Reach,
-    queries: Vec<EpochQuery>,
-) -> Vec<Result<EpochEnd, BrokerError>> {
-    let targets = queries
-        .iter()
-        .map(|query| resolve(broker, reach, query.topic, query.partition))
-        .collect();
-    scatter(broker, targets, queries, |owner, queries| {
-        let broker = broker.clone();
-        async move {
-            if owner == broker.shard {
-                return answer_epoch_ends(&broker, &queries);
+    /// Where leader epochs end; one outcome for each query, in order.
+    pub async fn epoch_ends(&self, queries: Vec<EpochQuery>) -> Vec<Result<EpochEnd, BrokerError>> {
+        let (broker, reach) = (&self.inner, self.reach);
+        let targets = queries
+            .iter()
+            .map(|query| resolve(broker, reach, query.topic, query.partition))
+            .collect();
+        scatter(broker, targets, queries, |owner, queries| {
+            let broker = broker.clone();
+            async move {
+                if owner == broker.shard {
+                    return answer_epoch_ends(&broker, &queries);
+                }
+                let count = queries.len();
+                match broker.call(owner, ShardRequest::EpochEnds(queries)).await {
+                    Ok(ShardReply::EpochEnds(outcomes)) => outcomes,
+                    _ => gone(count),
+                }
             }
-            let count = queries.len();
-            match broker.call(owner, ShardRequest::EpochEnds(queries)).await {
-                Ok(ShardReply::EpochEnds(outcomes)) => outcomes,
-                _ => gone(count),
+            .boxed_local()
+        })
+        .await
+    }
+
+    /// Moves log starts up, durably; one outcome for each part, in order.
+    pub async fn delete_records(
+        &self,
+        parts: Vec<DeleteRecords>,
+        wait_max: Duration,
+    ) -> Vec<LowWatermark> {
+        let (broker, reach) = (&self.inner, self.reach);
+        let targets = parts
+            .iter()
+            .map(|part| {
+                check_deletable(broker, part.topic)?;
+                resolve(broker, reach, part.topic, part.partition)
+            })
+            .collect();
+        let offsets = parts.iter().map(|part| part.offset).collect();
+        scatter(broker, targets, offsets, |owner, parts| {
+            let broker = broker.clone();
+            async move {
+                let count = parts.len();
+                let asked = async {
+                    if owner == broker.shard {
+                        return answer_delete_records(broker, parts).await;
+                    }
+                    let _turn = broker.disk_asks.acquire(1).await;
+                    match broker.call(owner, ShardRequest::DeleteRecords(parts)).await {
+                        Ok(ShardReply::LowWatermarks(outcomes)) => outcomes,
+                        _ => gone(count),
+                    }
+                };
+                let late = |_| {
+                    (0..count)
+                        .map(|_| Err(BrokerError::RequestTimedOut))
+                        .collect()
+                };
+                timeout(wait_max, asked).await.unwrap_or_else(late)
+            }
+            .boxed_local()
+        })
+        .await
+    }
+
+    /// Sizes of partitions; of this shard's only if it answers for itself alone.
+    /// Partitions that are not there are left out, as Kafka does.
+    pub async fn describe_log_dirs(&self, query: LogDirQuery) -> Result<LogDir, BrokerError> {
+        let (broker, reach) = (&self.inner, self.reach);
+        let image = broker.image();
+        let mut wanted = wanted_partitions(&image, query);
+        wanted.retain(|(_, tp)| reach.covers_partition(broker, *tp));
+        let targets = wanted.iter().map(|(_, tp)| Ok(*tp)).collect();
+        let sizes = scatter(broker, targets, vec![(); wanted.len()], |owner, tps| {
+            let broker = broker.clone();
+            let tps: Vec<TopicPartition> = tps.into_iter().map(|(tp, ())| tp).collect();
+            async move {
+                if owner == broker.shard {
+                    return answer_log_sizes(&broker, &tps)
+                        .into_iter()
+                        .map(Ok)
+                        .collect();
+                }
+                let count = tps.len();
+                match broker.call(owner, ShardRequest::LogSizes(tps)).await {
+                    Ok(ShardReply::LogSizes(sizes)) => sizes.into_iter().map(Ok).collect(),
+                    _ => gone(count),
+                }
+            }
+            .boxed_local()
+        })
+        .await;
+        let mut topics: Vec<TopicSizes> = Vec::new();
+        for ((name, tp), size) in wanted.into_iter().zip(sizes) {
+            let size = size?;
+            if size < 0 {
+                continue;
+            }
+            match topics.last_mut() {
+                Some((last, partitions)) if *last == name => partitions.push((tp.partition, size)),
+                _ => topics.push((name, vec![(tp.partition, size)])),
             }
         }
-        .boxed_local()
-    })
-    .await
+        let path = std::path::PathBuf::from(&broker.data_dir);
+        let space = tailwater_shards::dir::free_bytes(&path).await;
+        let (free, total) = space.map_err(|error| BrokerError::Storage {
+            detail: error.to_string(),
+        })?;
+        Ok(LogDir {
+            path: broker.data_dir.clone(),
+            total_bytes: i64::try_from(total).unwrap_or(i64::MAX),
+            usable_bytes: i64::try_from(free).unwrap_or(i64::MAX),
+            topics,
+        })
+    }
 }
 
 /// Which producers partitions remember.
@@ -123,99 +214,6 @@ fn check_deletable(broker: &Inner, topic: TopicTarget) -> Result<(), BrokerError
         Some(topic) => topic.check_own(),
         None => Ok(()),
     }
-}
-
-pub(crate) async fn ask_delete_records(
-    broker: &Rc<Inner>,
-    reach: Reach,
-    parts: Vec<DeleteRecords>,
-    wait_max: Duration,
-) -> Vec<LowWatermark> {
-    let targets = parts
-        .iter()
-        .map(|part| {
-            check_deletable(broker, part.topic)?;
-            resolve(broker, reach, part.topic, part.partition)
-        })
-        .collect();
-    let offsets = parts.iter().map(|part| part.offset).collect();
-    scatter(broker, targets, offsets, |owner, parts| {
-        let broker = broker.clone();
-        async move {
-            let count = parts.len();
-            let asked = async {
-                if owner == broker.shard {
-                    return answer_delete_records(broker, parts).await;
-                }
-                let _turn = broker.disk_asks.acquire(1).await;
-                match broker.call(owner, ShardRequest::DeleteRecords(parts)).await {
-                    Ok(ShardReply::LowWatermarks(outcomes)) => outcomes,
-                    _ => gone(count),
-                }
-            };
-            let late = |_| {
-                (0..count)
-                    .map(|_| Err(BrokerError::RequestTimedOut))
-                    .collect()
-            };
-            timeout(wait_max, asked).await.unwrap_or_else(late)
-        }
-        .boxed_local()
-    })
-    .await
-}
-
-/// DescribeLogDirs. Partitions that are not there, or not within reach, are left out, as Kafka does.
-pub(crate) async fn ask_log_dirs(
-    broker: &Rc<Inner>,
-    reach: Reach,
-    query: LogDirQuery,
-) -> Result<LogDir, BrokerError> {
-    let image = broker.image();
-    let mut wanted = wanted_partitions(&image, query);
-    wanted.retain(|(_, tp)| reach.covers_partition(broker, *tp));
-    let targets = wanted.iter().map(|(_, tp)| Ok(*tp)).collect();
-    let sizes = scatter(broker, targets, vec![(); wanted.len()], |owner, tps| {
-        let broker = broker.clone();
-        let tps: Vec<TopicPartition> = tps.into_iter().map(|(tp, ())| tp).collect();
-        async move {
-            if owner == broker.shard {
-                return answer_log_sizes(&broker, &tps)
-                    .into_iter()
-                    .map(Ok)
-                    .collect();
-            }
-            let count = tps.len();
-            match broker.call(owner, ShardRequest::LogSizes(tps)).await {
-                Ok(ShardReply::LogSizes(sizes)) => sizes.into_iter().map(Ok).collect(),
-                _ => gone(count),
-            }
-        }
-        .boxed_local()
-    })
-    .await;
-    let mut topics: Vec<TopicSizes> = Vec::new();
-    for ((name, tp), size) in wanted.into_iter().zip(sizes) {
-        let size = size?;
-        if size < 0 {
-            continue;
-        }
-        match topics.last_mut() {
-            Some((last, partitions)) if *last == name => partitions.push((tp.partition, size)),
-            _ => topics.push((name, vec![(tp.partition, size)])),
-        }
-    }
-    let path = std::path::PathBuf::from(&broker.data_dir);
-    let space = tailwater_shards::dir::free_bytes(&path).await;
-    let (free, total) = space.map_err(|error| BrokerError::Storage {
-        detail: error.to_string(),
-    })?;
-    Ok(LogDir {
-        path: broker.data_dir.clone(),
-        total_bytes: i64::try_from(total).unwrap_or(i64::MAX),
-        usable_bytes: i64::try_from(free).unwrap_or(i64::MAX),
-        topics,
-    })
 }
 
 fn wanted_partitions(image: &MetadataImage, query: LogDirQuery) -> Vec<(Arc<str>, TopicPartition)> {

@@ -100,6 +100,4 @@ pub(crate) use answer::{
     answer_delete_records, answer_epoch_ends, answer_list_offsets, answer_log_sizes,
     answer_producers,
 };
-pub(crate) use ask::{
-    ask_delete_records, ask_epoch_ends, ask_list_offsets, ask_log_dirs, ask_producers,
-};
+pub(crate) use ask::ask_producers;

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use tailwater_shards::planted::{self, Planted};
-use tailwater_shards::{BLOCK_BYTES, File, IoClass, OpenOptions, SharedBuf, dir};
+use tailwater_shards::{BLOCK_BYTES, File, IoClass, SharedBuf, dir};
 use uuid::Uuid;
 
 use super::format::Group;
@@ -159,26 +159,7 @@ async fn write(file: &File, at: u64, buf: &SharedBuf) -> std::io::Result<()> {
 }
 
 async fn open_or_create(path: &Path) -> Result<File, StorageError> {
-    match File::open(
-        path,
-        OpenOptions {
-            create_new: true,
-            write: true,
-        },
-    )
-    .await
-    {
-        Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {
-            File::open(
-                path,
-                OpenOptions {
-                    create_new: false,
-                    write: true,
-                },
-            )
-            .await
-        }
-        other => other,
-    }
-    .map_err(StorageError::io("cannot create", path))
+    File::open_or_create(path)
+        .await
+        .map_err(StorageError::io("cannot create", path))
 }

@@ -40,11 +40,7 @@ impl<'a> SegmentReader<'a> {
         source: &'a CleanSource,
     ) -> Result<Self, Halt> {
         let path = log_path(&shared.config.data_dir, log.topic_partition(), source.name);
-        let options = OpenOptions {
-            create_new: false,
-            write: false,
-        };
-        let file = match File::open(&path, options).await {
+        let file = match File::open(&path, OpenOptions::READ).await {
             Ok(file) => file,
             Err(error) => {
                 let halt = Halt::from(StorageError::io("cannot open", &path)(error));

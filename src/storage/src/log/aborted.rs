@@ -326,10 +326,7 @@ pub(crate) async fn read(path: &Path, base: i64) -> Result<Bytes, ReadError> {
         path: path.into(),
         what: error.to_string(),
     };
-    let options = tailwater_shards::OpenOptions {
-        create_new: false,
-        write: false,
-    };
+    let options = tailwater_shards::OpenOptions::READ;
     let file = tailwater_shards::File::open(path, options)
         .await
         .map_err(failed)?;

@@ -117,27 +117,7 @@ async fn lock_directory(config: &StorageConfig) -> Result<File, StorageError> {
     let data_dir = &config.data_dir;
     create_durably(data_dir).await?;
     let path = data_dir.join(LOCK_NAME);
-    let file = match File::open(
-        &path,
-        OpenOptions {
-            create_new: true,
-            write: true,
-        },
-    )
-    .await
-    {
-        Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {
-            File::open(
-                &path,
-                OpenOptions {
-                    create_new: false,
-                    write: true,
-                },
-            )
-            .await
-        }
-        other => other,
-    };
+    let file = File::open_or_create(&path).await;
     let file = file.map_err(StorageError::io("cannot open", &path))?;
     lock(&file, &path, config.lock_wait_ms).await?;
     if file
@@ -208,11 +188,7 @@ pub(super) async fn lock_checkpoints(
             .map_err(StorageError::io("cannot sync", &names))?;
     }
     for path in all.into_values().flatten() {
-        let options = OpenOptions {
-            create_new: false,
-            write: true,
-        };
-        let file = File::open(&path, options)
+        let file = File::open(&path, OpenOptions::WRITE)
             .await
             .map_err(StorageError::io("cannot open", &path))?;
         lock(&file, &path, config.lock_wait_ms).await?;

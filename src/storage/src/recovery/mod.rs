@@ -364,11 +364,7 @@ async fn unknown_directories(
 async fn keep_for_good(directories: &[PathBuf]) -> Result<(), StorageError> {
     for path in directories {
         let mark = path.join(KEPT_NAME);
-        let options = OpenOptions {
-            create_new: true,
-            write: true,
-        };
-        let made = File::open(&mark, options).await;
+        let made = File::open(&mark, OpenOptions::CREATE).await;
         made.map_err(StorageError::io("cannot create", &mark))?
             .close()
             .await;

@@ -160,11 +160,7 @@ async fn copy(
     let name = file.name.copy();
     let path = config.wal_path().join(name.file_name());
     let failed = |doing| StorageError::io(doing, &path);
-    let options = OpenOptions {
-        create_new: true,
-        write: true,
-    };
-    let to = File::open(&path, options)
+    let to = File::open(&path, OpenOptions::CREATE)
         .await
         .map_err(failed("cannot create"))?;
     if !to.try_lock().map_err(failed("cannot lock"))? {

@@ -244,14 +244,7 @@ impl ReadCache {
                 return Ok(file.clone());
             }
         }
-        let file = File::open(
-            path,
-            OpenOptions {
-                create_new: false,
-                write: false,
-            },
-        )
-        .await?;
+        let file = File::open(path, OpenOptions::READ).await?;
         let evicted = {
             let mut state = self.state.borrow_mut();
             state.tick += 1;

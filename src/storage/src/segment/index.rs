@@ -233,11 +233,7 @@ impl MemIndex {
         base: i64,
         segment_len: u64,
     ) -> Option<Self> {
-        let options = OpenOptions {
-            create_new: false,
-            write: false,
-        };
-        let file = File::open(path, options).await.ok()?;
+        let file = File::open(path, OpenOptions::READ).await.ok()?;
         let size = usize::try_from(file.size().await.ok()?).ok()?;
         let bytes = match blocks(size) {
             0 => None,

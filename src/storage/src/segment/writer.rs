@@ -216,23 +216,15 @@ pub(crate) async fn run_bytes(log: &Log, run: &Run) -> Result<Option<Bytes>, Sto
 
 /// Opens a segment's file for writing, or makes it if it is `fresh`, and locks it.
 pub(crate) async fn open(shared: &Shared, path: &Path, fresh: bool) -> Result<File, StorageError> {
-    let existing = OpenOptions {
-        create_new: false,
-        write: true,
-    };
     let parent = path
         .parent()
         .expect("a segment lies in its partition's directory");
-    let file = match File::open(path, existing).await {
+    let file = match File::open(path, OpenOptions::WRITE).await {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound && fresh => {
             create_all(parent)
                 .await
                 .map_err(StorageError::io("cannot create", parent))?;
-            let new = OpenOptions {
-                create_new: true,
-                write: true,
-            };
-            File::open(path, new).await
+            File::open(path, OpenOptions::CREATE).await
         }
         other => other,
     };
@@ -318,16 +310,7 @@ pub(crate) async fn write_small(
     buf: &SharedBuf,
     class: IoClass,
 ) -> std::io::Result<()> {
-    let options = |create_new| OpenOptions {
-        create_new,
-        write: true,
-    };
-    let file = match File::open(path, options(true)).await {
-        Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {
-            File::open(path, options(false)).await?
-        }
-        other => other?,
-    };
+    let file = File::open_or_create(path).await?;
     file.write_durable(class, 0, buf).await?;
     file.close().await;
     Ok(())
@@ -375,11 +358,7 @@ pub(crate) async fn remove_segment(
 
 /// Cuts a file that is to be removed shorter and shorter. What fails here, the removal does.
 pub(crate) async fn shorten(path: &Path) {
-    let options = OpenOptions {
-        create_new: false,
-        write: true,
-    };
-    let Ok(file) = File::open(path, options).await else {
+    let Ok(file) = File::open(path, OpenOptions::WRITE).await else {
         return;
     };
     if let Ok(mut size) = file.size().await {

@@ -168,11 +168,7 @@ impl WalFile {
             }
         };
         let path = dir_path.join(name.file_name());
-        let open = OpenOptions {
-            create_new: true,
-            write: true,
-        };
-        let file = File::open(&path, open)
+        let file = File::open(&path, OpenOptions::CREATE)
             .await
             .map_err(StorageError::io("cannot create", &path))?;
         let locked = file
@@ -347,14 +343,7 @@ impl WalFile {
         let file = match open {
             Some(file) => file,
             None => {
-                let file = File::open(
-                    &self.path,
-                    OpenOptions {
-                        create_new: false,
-                        write: false,
-                    },
-                )
-                .await?;
+                let file = File::open(&self.path, OpenOptions::READ).await?;
                 *self.file.borrow_mut() = Some(file.clone());
                 file
             }

@@ -421,11 +421,7 @@ impl Witness {
     /// disk full does without.
     async fn create(&self) -> Result<File, StorageError> {
         let path = self.dir.join(file_name(self.key.0, self.key.1));
-        let options = OpenOptions {
-            create_new: true,
-            write: true,
-        };
-        let file = File::open(&path, options)
+        let file = File::open(&path, OpenOptions::CREATE)
             .await
             .map_err(StorageError::io("cannot create", &path))?;
         let mut body = Writer::default();

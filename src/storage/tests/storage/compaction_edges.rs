@@ -372,10 +372,7 @@ fn with_orphans(sim: &mut Simulation) -> PathBuf {
         started.storage.shutdown().await;
         let directory = Path::new(DATA).join(tp(0).topic.to_string()).join("0");
         for name in ORPHANS {
-            let options = tailwater_shards::OpenOptions {
-                create_new: true,
-                write: true,
-            };
+            let options = tailwater_shards::OpenOptions::CREATE;
             let file = tailwater_shards::File::open(&directory.join(name), options).await;
             file.unwrap().close().await;
         }

@@ -245,15 +245,7 @@ fn an_unknown_feature_is_refused_by_its_bit() {
     let mut sim = prepared(9, &small());
     sim.run(async {
         let path = Path::new("/data/root");
-        let file = File::open(
-            path,
-            OpenOptions {
-                create_new: false,
-                write: true,
-            },
-        )
-        .await
-        .unwrap();
+        let file = File::open(path, OpenOptions::WRITE).await.unwrap();
         let bytes = file.read(IoClass::Maintenance, 0, 4096).await.unwrap();
         let mut block = DmaBuf::zeroed(4096);
         block.copy_from_slice(&bytes);

@@ -166,11 +166,7 @@ fn a_commit_that_became_zeros_is_no_empty_one() {
         let mut sim = Simulation::new(7);
         write_three(&mut sim);
         sim.run(async move {
-            let options = OpenOptions {
-                create_new: false,
-                write: true,
-            };
-            let file = File::open(&wal(1, 1), options).await.unwrap();
+            let file = File::open(&wal(1, 1), OpenOptions::WRITE).await.unwrap();
             let zeros = tailwater_shards::DmaBuf::zeroed(4096).freeze();
             let at = 4096 * block;
             file.write_durable(IoClass::Maintenance, at, &zeros)
