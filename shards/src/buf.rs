@@ -164,8 +164,8 @@ struct Frozen {
 }
 
 // SAFETY: `data` is memory of the process's allocator that nobody writes any more, so it may be
-// read from any thread. `buffer` is used only by `write_source` and `try_unfreeze`, which check
-// that they run at home, and by `drop`, which hands it home from elsewhere.
+// read from any thread. `buffer` is used only by `write_source`, which checks
+// that it runs at home, and by `drop`, which hands it home from elsewhere.
 unsafe impl Send for Frozen {}
 // SAFETY: as for Send: `&Frozen` gives nothing but reads of `data`, and `buffer` at home.
 unsafe impl Sync for Frozen {}
@@ -188,28 +188,6 @@ impl SharedBuf {
         Arc::strong_count(&self.inner)
     }
 
-    /// The buffer back to be filled again (its bytes as they are), if this is the only
-    /// reference, no write of it is in flight, and this is the shard which froze it.
-    pub fn try_unfreeze(mut self) -> Result<DmaBuf, SharedBuf> {
-        let Some(frozen) = Arc::get_mut(&mut self.inner) else {
-            return Err(self);
-        };
-        if !frozen.home.is_here() {
-            return Err(self);
-        }
-        let buffer = frozen.buffer.take().expect("Some until dropped");
-        match Rc::try_unwrap(buffer) {
-            Ok(buffer) => {
-                frozen.home.take_back(buffer.as_bytes());
-                Ok(DmaBuf { buffer })
-            }
-            Err(buffer) => {
-                frozen.buffer = Some(buffer);
-                Err(self)
-            }
-        }
-    }
-
     /// What glommio writes from.
     ///
     /// # Panics
@@ -226,7 +204,7 @@ impl SharedBuf {
 impl AsRef<[u8]> for SharedBuf {
     fn as_ref(&self) -> &[u8] {
         // SAFETY: `data` points at the bytes of `buffer`, which `self` keeps alive and which
-        // nobody changes while a reference exists (`try_unfreeze` needs the only one).
+        // nobody changes while a reference exists.
         unsafe { self.inner.data.as_ref() }
     }
 }

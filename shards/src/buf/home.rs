@@ -195,15 +195,7 @@ impl HomeRef {
         }
     }
 
-    /// Whether the sole owner may take the payload apart on this thread.
-    pub(crate) fn is_here(&self) -> bool {
-        match self {
-            HomeRef::Shard(home) => home.thread.is_here(),
-            HomeRef::Nobody => true,
-        }
-    }
-
-    /// The payload's bytes are lent out from now on, until it is given back or taken back.
+    /// The payload's bytes are lent out from now on, until it is given back.
     pub(crate) fn lend(&self, payload: &[u8]) {
         if let HomeRef::Shard(home) = self {
             home.lend(payload);
@@ -221,13 +213,6 @@ impl HomeRef {
     pub(crate) fn end_loan_at(&self, address: usize) {
         if let HomeRef::Shard(home) = self {
             home.end_loan_at(address);
-        }
-    }
-
-    /// Nobody holds the payload's bytes any more. At home.
-    pub(crate) fn take_back(&self, payload: &[u8]) {
-        if let HomeRef::Shard(home) = self {
-            home.end_loan(payload);
         }
     }
 

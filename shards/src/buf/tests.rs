@@ -80,10 +80,7 @@ fn a_buffer_of_no_shard_is_freed_anywhere_and_never_written() {
         std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| other.write_source())).is_err()
     });
     assert!(refused.join().unwrap());
-    let mut again = buf.try_unfreeze().unwrap();
-    again.fill(1);
-    let buf = again.freeze();
-    assert_eq!((buf.len(), buf[4095]), (4096, 1));
+    thread::spawn(move || drop(buf)).join().unwrap();
 }
 
 #[test]
@@ -95,9 +92,6 @@ fn a_slice_tells_the_memory_that_it_keeps_as_long_as_that_lives() {
         assert_eq!(allocation_of(&slice), of(&first));
         assert_eq!(allocation_of(&second), of(&second));
         assert_eq!(allocation_of(&[1, 2, 3]), None);
-        let at = of(&second).unwrap().0;
-        let second = second.try_unfreeze().unwrap();
-        assert_eq!((allocation_of(&second), second.as_ptr().addr()), (None, at));
         let (address, kept) = (first.as_ptr(), slice);
         drop(first);
         assert!(allocation_of(&kept).is_some(), "a slice is left");

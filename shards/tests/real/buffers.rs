@@ -4,7 +4,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use tailwater_shards::{self as shards, DmaBuf, File, IoClass, OpenOptions, ShardId, Shutdown};
+use tailwater_shards::{self as shards, File, IoClass, OpenOptions, ShardId};
 
 use super::support::{filled, on_shards, on_shards_with_files, scratch};
 
@@ -102,31 +102,4 @@ fn bytes_may_outlive_the_shards() {
     .unwrap();
     let bytes = receiver.recv().unwrap();
     assert_eq!(bytes[..], filled(4096, 9)[..]);
-}
-
-#[test]
-fn a_buffer_comes_back_to_be_filled_again_only_to_its_sole_owner() {
-    let done = Shutdown::new();
-    let (sender, receiver) = pipe();
-    on_shards(2, move |id| {
-        let (done, sender, receiver) = (done.clone(), sender.clone(), Arc::clone(&receiver));
-        async move {
-            if id == ShardId(1) {
-                let foreign: shards::SharedBuf = receiver.lock().unwrap().recv().unwrap();
-                assert!(foreign.try_unfreeze().is_err());
-                done.trigger();
-                return;
-            }
-            let buf = DmaBuf::zeroed(8192).freeze();
-            let bytes = buf.bytes();
-            assert_eq!(buf.strong_refs(), 2);
-            let buf = buf.try_unfreeze().unwrap_err();
-            drop(bytes);
-            let mut again = buf.try_unfreeze().unwrap();
-            again[0] = 7;
-            sender.send(again.freeze()).unwrap();
-            done.triggered().await;
-        }
-    })
-    .unwrap();
 }

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use bytes::{BufMut, BytesMut};
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use tailwater_shards::ShardId;
 use tailwater_wire::StrBytes;
 use uuid::Uuid;
@@ -102,22 +102,7 @@ impl ServerConfig {
 
 /// A uuid as Kafka prints it: URL-safe base64 of its 16 bytes without padding, 22 characters.
 pub(crate) fn kafka_uuid(uuid: Uuid) -> String {
-    const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
-    let mut text = BytesMut::with_capacity(22);
-    // 128 bits make 21 characters of 6 and one of 2, which stands at the left of its six.
-    let bits = uuid.as_u128();
-    for index in 0..22_u32 {
-        let six = if index < 21 {
-            bits >> (122 - 6 * index)
-        } else {
-            bits << 4
-        };
-        let character = ALPHABET
-            .get((six & 63) as usize)
-            .expect("six bits are below 64");
-        text.put_u8(*character);
-    }
-    String::from_utf8(text.to_vec()).expect("the alphabet is ASCII")
+    BASE64_URL_SAFE_NO_PAD.encode(uuid)
 }
 
 #[cfg(test)]
