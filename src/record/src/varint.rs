@@ -18,6 +18,10 @@ pub(crate) fn take_varint(input: &mut &[u8]) -> Option<i32> {
         *input = rest;
         return Some(unzigzag32(u32::from(byte)));
     }
+    if let [low, high @ ..0x80, rest @ ..] = *input {
+        *input = rest;
+        return Some(unzigzag32(u32::from(low & 0x7f) | u32::from(*high) << 7));
+    }
     let raw = take_raw(input, VARINT_BYTES_MAX)?;
     u32::try_from(raw).ok().map(unzigzag32)
 }

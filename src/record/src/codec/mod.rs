@@ -205,7 +205,7 @@ fn chunk_room(buffer: &mut Vec<u8>) -> &mut [u8] {
 /// One codec's reader. `advance` makes the next chunk and returns its length, 0 at the end;
 /// `chunk` lends it.
 enum Source<'a> {
-    Plain { payload: &'a [u8], given: bool },
+    Plain(&'a [u8]),
     Gzip(Box<gzip::GzipSource<'a>>),
     Snappy(snappy::SnappySource<'a>),
     Lz4(lz4::Lz4Source<'a>),
@@ -245,27 +245,24 @@ impl<'a> Decompressor<'a> {
         decoding: &'a mut Decoding,
     ) -> Result<Decompressor<'a>, RecordError> {
         let source = match codec {
-            Codec::None => Source::Plain {
-                payload,
-                given: false,
-            },
+            Codec::None => Source::Plain(payload),
             Codec::Gzip => Source::Gzip(Box::new(gzip::GzipSource::new(payload, origin, decoding))),
             Codec::Snappy => Source::Snappy(snappy::SnappySource::new(payload, origin, decoding)?),
             Codec::Lz4 => Source::Lz4(lz4::Lz4Source::new(payload, origin, decoding)),
             Codec::Zstd => Source::Zstd(zstd::ZstdSource::new(payload, limits, decoding)?),
         };
-        // What is not compressed is bounded by the frame it came in.
-        let bytes_max = if codec == Codec::None {
-            u64::MAX
+        // What is not compressed is one chunk, bounded by the frame it came in.
+        let len = if codec == Codec::None {
+            payload.len()
         } else {
-            limits.decompressed_bytes_max
+            0
         };
         Ok(Decompressor {
             source,
             at: 0,
-            len: 0,
+            len,
             produced: 0,
-            bytes_max,
+            bytes_max: limits.decompressed_bytes_max,
         })
     }
 
@@ -280,13 +277,7 @@ impl<'a> Decompressor<'a> {
             self.at = 0;
             self.len = 0;
             let len = match &mut self.source {
-                Source::Plain { payload, given } => {
-                    if std::mem::replace(given, true) {
-                        0
-                    } else {
-                        payload.len()
-                    }
-                }
+                Source::Plain(_) => return Ok(&[]),
                 Source::Gzip(source) => source.advance()?,
                 Source::Snappy(source) => source.advance(left)?,
                 Source::Lz4(source) => source.advance()?,
@@ -306,7 +297,7 @@ impl<'a> Decompressor<'a> {
     /// What [`Decompressor::fill`] has decompressed and nobody consumed.
     pub(crate) fn buffered(&self) -> &[u8] {
         let chunk = match &self.source {
-            Source::Plain { payload, .. } => payload,
+            Source::Plain(payload) => payload,
             Source::Gzip(source) => source.chunk(),
             Source::Snappy(source) => source.chunk(),
             Source::Lz4(source) => source.chunk(),
@@ -334,7 +325,7 @@ impl<'a> Decompressor<'a> {
         self.consume(bytes);
         let (at, end) = (self.at - bytes, self.at);
         let chunk = match &self.source {
-            Source::Plain { payload, .. } => payload,
+            Source::Plain(payload) => payload,
             Source::Gzip(source) => source.chunk(),
             Source::Snappy(source) => source.chunk(),
             Source::Lz4(source) => source.chunk(),
