@@ -3,7 +3,7 @@
 //!
 //! Every poll passes here, so the usual way costs one look at the clock: a poll begins where the one
 //! before it ended. What the thread has had of its processor, which the kernel has to be entered for,
-//! is asked once a millisecond at most, and after polls that took long: others may have had the
+//! is asked once in a millisecond of work, and after polls that took long: others may have had the
 //! processor meanwhile.
 //!
 //! Invariant: no poll of more than [`HELD_MAX`] goes uncounted.
@@ -27,6 +27,9 @@ const LINES_A_SECOND_MAX: u32 = 20;
 /// before it is asked whether its thread had the processor all the while.
 const KNOWN_NANOS_MAX: u64 = 1_000_000;
 
+/// What a shard that parks is taken to work in the kernel between two passes.
+const REST_WORKS_NANOS: u64 = 20_000;
+
 /// When the thread's processor time was asked for last, and what it was.
 #[derive(Clone, Copy, Default)]
 struct Known {
@@ -34,6 +37,8 @@ struct Known {
     ran_nanos: u64,
     /// What has passed since in which nothing was polled.
     rested_nanos: u64,
+    /// The part of that in which the thread slept.
+    slept_nanos: u64,
 }
 
 /// Watches over the polls of one shard.
@@ -69,9 +74,14 @@ impl StallWatch {
         let rested = now.saturating_sub(self.upto_nanos.replace(now));
         let mut known = self.known.get();
         known.rested_nanos += rested;
+        if self.work.is_none() {
+            known.slept_nanos += rested.saturating_sub(REST_WORKS_NANOS);
+        }
         self.known.set(known);
         if now.saturating_sub(known.at_nanos) >= KNOWN_NANOS_MAX {
             work::beat();
+        }
+        if now.saturating_sub(known.at_nanos + known.slept_nanos) >= KNOWN_NANOS_MAX {
             self.ask(now);
         }
         now
@@ -110,7 +120,7 @@ impl StallWatch {
         let known = self.known.replace(Known {
             at_nanos: now,
             ran_nanos,
-            rested_nanos: 0,
+            ..Known::default()
         });
         let polled = now.saturating_sub(known.at_nanos + known.rested_nanos);
         polled.saturating_sub(ran_nanos - known.ran_nanos)
