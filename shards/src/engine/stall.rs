@@ -23,12 +23,12 @@ const HELD_MAX: Duration = Duration::from_millis(10);
 /// Others are counted, and told with the next one that is logged.
 const LINES_A_SECOND_MAX: u32 = 20;
 
-/// How old what is known of the thread's processor time may be when polls begin; and how long one may take
+/// How long the thread may be awake before its processor time is read again; and how long a poll may take
 /// before it is asked whether its thread had the processor all the while.
 const KNOWN_NANOS_MAX: u64 = 1_000_000;
 
 /// What a shard that parks is taken to work in the kernel between two passes.
-const REST_WORKS_NANOS: u64 = 20_000;
+const KERNEL_WORK_NANOS: u64 = 20_000;
 
 /// When the thread's processor time was asked for last, and what it was.
 #[derive(Clone, Copy, Default)]
@@ -37,7 +37,7 @@ struct Known {
     ran_nanos: u64,
     /// What has passed since in which nothing was polled.
     rested_nanos: u64,
-    /// The part of that in which the thread slept.
+    /// The part of that in which the thread is taken to have slept.
     slept_nanos: u64,
 }
 
@@ -75,7 +75,7 @@ impl StallWatch {
         let mut known = self.known.get();
         known.rested_nanos += rested;
         if self.work.is_none() {
-            known.slept_nanos += rested.saturating_sub(REST_WORKS_NANOS);
+            known.slept_nanos += rested.saturating_sub(KERNEL_WORK_NANOS);
         }
         self.known.set(known);
         if now.saturating_sub(known.at_nanos) >= KNOWN_NANOS_MAX {

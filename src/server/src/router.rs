@@ -197,7 +197,7 @@ impl Service for Router {
         handlers::produce::begin(&self.shard, &mut exchange.request)
     }
 
-    async fn go_on(&self, exchange: &mut Exchange<Incoming>) {
+    async fn finish_ordering(&self, exchange: &mut Exchange<Incoming>) {
         let (request, stages) = (&mut exchange.request, &mut exchange.stages);
         if let Some(produce) = &mut request.produce {
             return produce.submit().await;

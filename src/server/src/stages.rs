@@ -14,13 +14,13 @@ use tailwater_wire::ApiKey;
 /// standing between `begun_ns` and `done_ns`; `away_ns` is none, but a duration.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Stages {
-    /// Which API; `None` until the request is decoded.
+    /// Which API; `None` only by default.
     pub api: Option<ApiKey>,
     /// The frame's length had arrived.
     pub began_ns: u64,
     /// The whole frame had arrived.
     pub read_ns: u64,
-    /// Header and body were decoded.
+    /// Header and body were decoded; `read_ns` for a produce that begins at once.
     pub decoded_ns: u64,
     /// The request's turn on its connection had come.
     pub begun_ns: u64,

@@ -1,5 +1,5 @@
 //! The API table: which APIs and versions are advertised and served, and which of them are
-//! flexible (compact lengths and tagged fields).
+//! flexible (compact lengths and tagged fields). The table also makes [`Request`] and [`Response`].
 //!
 //! A version is advertised when it works here, the codec encodes it, and a Kafka 4.3.0 broker
 //! advertises it by default. Nothing here knows what an API does.
@@ -46,7 +46,7 @@ pub struct Api {
 }
 
 /// What a row says, or else what is usual.
-macro_rules! said_or {
+macro_rules! given_or_default {
     ($said:expr $(, $usual:expr)?) => {
         $said
     };
@@ -104,7 +104,7 @@ macro_rules! api_table {
                     $(ApiKey::$name => Api {
                         key: self,
                         advertised: Versions { min: $min, max: $max },
-                        served: Versions { min: said_or!($($served,)? $min), max: $max },
+                        served: Versions { min: given_or_default!($($served,)? $min), max: $max },
                         flexible_from: $flexible,
                     },)*
                 }
@@ -125,7 +125,7 @@ macro_rules! api_table {
             /// Decodes a body of a version that is served.
             pub(crate) fn read(header: &RequestHeader, body: Bytes) -> Result<Request, WireError> {
                 Ok(match header.api {
-                    $(ApiKey::$name => Request::$name(said_or!($($read,)? request::by_codec)(header, body)?),)*
+                    $(ApiKey::$name => Request::$name(given_or_default!($($read,)? request::by_codec)(header, body)?),)*
                 })
             }
         }
@@ -155,7 +155,7 @@ macro_rules! api_table {
             /// Encodes an answer that fits its version.
             pub(crate) fn write(self, header: &RequestHeader) -> Result<Encoded, WireError> {
                 match self {
-                    $(Response::$name(answer) => said_or!($($write,)? response::by_codec)(answer, header),)*
+                    $(Response::$name(answer) => given_or_default!($($write,)? response::by_codec)(answer, header),)*
                 }
             }
         }

@@ -182,7 +182,7 @@ pub(super) fn append_now(share: &mut Share, until: &mut Until, now_ms: i64) {
 }
 
 /// A batch that the log has.
-struct Done {
+struct AppendedBatch {
     produced: Produced,
     partition: Rc<Partition>,
     /// The offset after it.
@@ -195,7 +195,7 @@ fn append_part(
     broker: &Inner,
     part: &mut OpenPart,
     now_ms: i64,
-) -> Result<Done, Box<ProduceRefusal>> {
+) -> Result<AppendedBatch, Box<ProduceRefusal>> {
     let partition = broker.partitions.borrow().find(part.tp)?;
     partition.check_in_service()?;
     let with_log_start = |mut refusal: Box<ProduceRefusal>| {
@@ -240,7 +240,7 @@ fn append_part(
         log_start_offset: partition.log_start(),
     };
 
-    Ok(Done {
+    Ok(AppendedBatch {
         produced,
         partition,
         end: last_offset + 1,

@@ -56,7 +56,7 @@ pub(crate) trait Service {
     fn begin(&self, exchange: &mut Exchange<Self::Request>) -> bool;
 
     /// The rest of an ordered stage that [`Self::begin`] has not ended.
-    fn go_on(&self, exchange: &mut Exchange<Self::Request>) -> impl Future<Output = ()>;
+    fn finish_ordering(&self, exchange: &mut Exchange<Self::Request>) -> impl Future<Output = ()>;
 
     /// Ready when a request whose ordered stage is over has its reply.
     fn poll_reply(&self, exchange: &mut Exchange<Self::Request>, cx: &mut Context<'_>) -> Poll<()>;
@@ -130,7 +130,7 @@ struct Connection<'a, S: Service> {
     unsent: Option<Box<Unsent>>,
     /// Why no further frame is read.
     ending: Option<Ending>,
-    /// Whether the step has yet to be pending in this poll. The waker does not say which step it is for.
+    /// False once the step has been pending in this poll. The waker does not say which step it is for.
     may_read: bool,
     may_write: bool,
 }
@@ -269,7 +269,7 @@ impl<S: Service> Connection<'_, S> {
             }
         };
         let (overlaps, at_once) = (exchange.overlaps(), self.in_flight.admits(&exchange));
-        // A produce that begins at once goes on being checked.
+        // A produce that begins at once needs no stamp: decoding and checks are one stage.
         if !(overlaps && at_once) {
             exchange.stages.stamp_decoded();
         }
@@ -291,7 +291,7 @@ impl<S: Service> Connection<'_, S> {
         self.control
             .set_parked(exchange.begins == Begins::AloneAndParks);
         let running = async move {
-            service.go_on(&mut exchange).await;
+            service.finish_ordering(&mut exchange).await;
             exchange
         };
         self.ordered = Ordered::Runs(running.boxed_local(), None);

@@ -104,7 +104,7 @@ impl Service for Scripted {
         exchange.overlaps()
     }
 
-    async fn go_on(&self, exchange: &mut Exchange<Scripting>) {
+    async fn finish_ordering(&self, exchange: &mut Exchange<Scripting>) {
         if exchange.begins == Begins::AloneAndParks {
             (&mut exchange.request.released).await;
             self.0.note("fetched", exchange.request.id);
