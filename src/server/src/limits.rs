@@ -59,7 +59,7 @@ pub(crate) const IN_FLIGHT_COUNT_MAX: usize = 64;
 /// when nothing else is in flight.
 pub(crate) const IN_FLIGHT_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-/// Rounds through a connection's parts before the shard looks at its sockets and files, and others have
+/// Rounds through a connection's steps before the shard looks at its sockets and files, and others have
 /// their turns, however much more its client has sent: about as many requests. What they cost is not ours
 /// alone to say (sending to a peer that reads nothing can take the kernel a quarter of a millisecond each
 /// time), so that is looked at, too: `tailwater_shards::poll_max`.

@@ -311,6 +311,10 @@ pub(crate) async fn write_small(
     class: IoClass,
 ) -> std::io::Result<()> {
     let file = File::open_or_create(path).await?;
+    // For the reason of `cut_remains`.
+    if file.size().await? > 0 {
+        file.truncate(0).await?;
+    }
     file.write_durable(class, 0, buf).await?;
     file.close().await;
     Ok(())
@@ -373,4 +377,33 @@ pub(crate) async fn shorten(path: &Path) {
         }
     }
     file.close().await;
+}
+
+#[cfg(test)]
+mod tests {
+    use tailwater_shards::sim::{IoKind, Matching, Simulation};
+
+    use super::*;
+
+    #[test]
+    fn a_small_file_written_again_after_a_failed_sync_survives_a_power_cut() {
+        const EIO: i32 = 5;
+        let path = Path::new("/small");
+        for seed in 0..50 {
+            let mut sim = Simulation::new(seed);
+            sim.faults().fail(Matching::kind(IoKind::Sync), 0, EIO);
+            sim.run(async move {
+                let buf = DmaBuf::gathered(8192, 0, [&[7; 8192][..]]).freeze();
+                let write = || write_small(path, &buf, IoClass::WriteBehind);
+                write().await.expect_err("its sync fails");
+                write().await.expect("written");
+                dir::sync(Path::new("/")).await.expect("synced");
+            });
+            sim.power_cut();
+            assert!(
+                sim.read_file(path).is_ok_and(|read| read == [7; 8192]),
+                "seed {seed}"
+            );
+        }
+    }
 }
