@@ -37,7 +37,7 @@ pub(super) struct Producer {
     added: BTreeSet<i32>,
     /// Something has failed: it can only be aborted.
     is_doomed: bool,
-    /// Records whose answers are missing.
+    /// Records and offsets whose answers are missing.
     unanswered: u32,
     /// Its end was asked for.
     is_ending: bool,
@@ -291,7 +291,10 @@ impl Turn<'_> {
         let committed = self
             .broker
             .commit_offsets_in_transaction(&by, given, commit);
-        match committed.await {
+        self.with(|producer| producer.unanswered += 1);
+        let committed = committed.await;
+        self.with(|producer| producer.unanswered = producer.unanswered.saturating_sub(1));
+        match committed {
             Ok(results) if results.iter().all(Result::is_ok) => {
                 let world = self.client.world();
                 world.tell(Event::TransactionOffset { transaction });
