@@ -39,7 +39,10 @@ fuzz_target!(init: {
         return;
     };
     if let Some(body) = encoded(&request, version) {
-        let again = Request::decode(&frame.header, body);
+        // No shorter than the first, so that it may take as much memory.
+        let mut padded = body.to_vec();
+        padded.resize(body.len().max(frame.body.len()), 0);
+        let again = Request::decode(&frame.header, padded.into());
         assert_eq!(again.as_ref(), Ok(&request), "{api:?} {version}");
     }
 });

@@ -20,6 +20,10 @@ fuzz_target!(init: {
     let limit = decoded_bytes_max(body.len());
     let passed = bounded("the skim", limit, || check(api, version, body.clone()));
     if let Ok(plain) = passed {
-        assert_eq!(check(api, version, plain.clone()).as_ref(), Ok(&plain));
+        // Bytes behind the message count for the limit of memory, and the skim may have cut them off.
+        let mut padded = plain.to_vec();
+        padded.resize(plain.len().max(body.len()), 0);
+        let again = check(api, version, padded.clone().into()).expect("it has passed before");
+        assert!(again == plain || again == padded, "{again:?} of {plain:?}");
     }
 });
