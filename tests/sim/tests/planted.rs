@@ -8,7 +8,7 @@ use tailwater_shards::planted::Planted;
 use tailwater_sim::{History, Options, Violation, run_history};
 
 /// The bugs, and the properties that each is to be caught by.
-const BUGS: [(Planted, &[&str]); 34] = [
+const BUGS: [(Planted, &[&str]); 33] = [
     (Planted::TimeIndexOffByOne, &["timestamps"]),
     (Planted::AckOneBeforeWrite, &["acknowledged"]),
     (Planted::HighWatermarkTooFar, &["durable", "watermarks"]),
@@ -55,7 +55,6 @@ const BUGS: [(Planted, &[&str]); 34] = [
     (Planted::OldSegmentUnlinkedFirst, &["compacted"]),
     (Planted::TransactionEndAnsweredEarly, &["transactions"]),
     (Planted::DecisionForgotten, &["transactions"]),
-    (Planted::AppendedBeforeJoined, &["transactions"]),
     (Planted::AbortedForgotten, &["transactions"]),
     (Planted::OpenTransactionRead, &["transactions"]),
     (Planted::AbortedOffsetsCount, &["transactions"]),
@@ -66,10 +65,10 @@ const BUGS: [(Planted, &[&str]); 34] = [
 /// No bug is given more seeds than these.
 const SEEDS_MAX: u64 = 3000;
 
-/// Two bugs show in one history of a thousand: their search begins near where it has ended before.
+/// One bug shows in one history of a thousand: its search begins near where it has ended before.
 fn first_seed(bug: Planted) -> u64 {
     match bug {
-        Planted::AppendedBeforeJoined | Planted::CachedNotSettled => 1090,
+        Planted::CachedNotSettled => 1090,
         _ => 0,
     }
 }

@@ -8,6 +8,7 @@ mod group_snapshots;
 mod groups;
 mod groups_full_disk;
 mod harness;
+mod joining;
 mod metadata;
 mod producing;
 mod recovery;

@@ -122,7 +122,7 @@ impl Producer {
         self.sequences.clear();
     }
 
-    fn state(&self, machine: &mut Machine) -> State {
+    pub(super) fn state(&self, machine: &mut Machine) -> State {
         let id = self.id.clone();
         let described = machine.on(0, move |broker| async move {
             let described = patiently(async || {
