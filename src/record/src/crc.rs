@@ -1,10 +1,17 @@
 //! The batch's checksum: CRC-32C (Castagnoli, as in iSCSI) from the attributes to the end.
 
+#[cfg(target_arch = "x86_64")]
+mod short;
+
 use crate::header::{AT_ATTRIBUTES, BatchHeader};
 
 /// CRC-32C of any bytes. The only place that calls `crc_fast`: asked with one set of parameters, the program
 /// carries no tables for forty others.
 pub fn crc32c(bytes: &[u8]) -> u32 {
+    #[cfg(target_arch = "x86_64")]
+    if let Some(crc) = short::crc32c(bytes) {
+        return crc;
+    }
     crc_fast::crc32_iscsi(bytes)
 }
 
@@ -55,6 +62,20 @@ fn product(a: u32, mut b: u32) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_length_has_the_checksum_that_the_library_gives() {
+        let bytes: Vec<u8> = (0..17_000_u32)
+            .map(|at| (at.wrapping_mul(at) >> 3) as u8)
+            .collect();
+        for from in 0..=bytes.len() {
+            assert_eq!(
+                crc32c(&bytes[from..]),
+                crc_fast::crc32_iscsi(&bytes[from..]),
+                "{from}"
+            );
+        }
+    }
 
     #[test]
     fn parts_have_the_checksum_of_the_whole() {
