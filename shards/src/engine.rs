@@ -14,18 +14,19 @@
 //! - clocks, randomness and `fatal`: [`host`]'s where there is a kernel (under `sim` its own;
 //!   `fatal` ends the simulated process there, by unwinding with `crate::fatal::ProcessEnds`,
 //!   which the facade's spawn lets pass through);
-//! - `file::File` (`Clone`): `open(path, create_new, write)`, `try_lock`, `write`, `sync`,
-//!   `write_durable` (which says when the write had ended), `read`, `size`, `truncate`, `preallocate`, `close`. Classes, limits and
-//!   counters are the facade's; alignment has been asserted;
+//! - `file::File` (`Clone`): `open(path, create_new, write)`, `write`, `sync`, `write_durable` (which says when
+//!   the write had ended), `read`, `close`, and a `descriptor` for the rest ([`files`] where there is a kernel).
+//!   Classes, limits and counters are the facade's; alignment has been asserted;
 //! - `dir::*`: the functions of [`crate::dir`] ([`names`] where there is a kernel);
 //! - staging memory ([`mapped`] where there is a kernel, `staging` in `crate::sim::engine`);
-//! - `net::{Listener, Accepted, Stream}`: as the facade's, `Accepted: Send`, closed when dropped;
-//!   `Stream::write_vectored_all` gets the same slices.
+//! - `net::{Listener, Accepted, Stream}`: as the facade's, `Accepted: Send`, closed when dropped; what is
+//!   only asked of a socket, its `descriptor` answers ([`sockets`] where there is a kernel).
 //!
 //! An engine makes a `ShardContext` for each of its shards (`ShardContext::new`) and keeps it
 //! entered (`context::enter`) while that shard's code runs, dropping of futures included.
 //! Wakers may be cloned, woken and dropped on any thread.
 
+pub(crate) mod files;
 pub(crate) mod glommio;
 pub(crate) mod here;
 pub(crate) mod host;

@@ -113,7 +113,7 @@ impl File {
     /// Takes the exclusive advisory lock (flock) on this very descriptor, if nobody has it. It
     /// is held until the descriptor is closed and all that was written through it has landed.
     pub fn try_lock(&self) -> io::Result<bool> {
-        dispatch!(self, file => file.try_lock())
+        dispatch!(self, file => file.descriptor().try_lock())
     }
 
     /// Writes the whole buffer at `pos`. Both are multiples of [`BLOCK_BYTES`]. Written is not
@@ -188,18 +188,18 @@ impl File {
 
     /// The length in bytes.
     pub fn size(&self) -> LocalBoxFuture<'_, io::Result<u64>> {
-        Box::pin(async move { dispatch!(self, file => file.size().await) })
+        Box::pin(async move { dispatch!(self, file => file.descriptor().size().await) })
     }
 
     /// Cuts the file off, or extends it by a hole, so that it is `len` bytes long.
     pub fn truncate(&self, len: u64) -> LocalBoxFuture<'_, io::Result<()>> {
-        Box::pin(async move { dispatch!(self, file => file.truncate(len).await) })
+        Box::pin(async move { dispatch!(self, file => file.descriptor().truncate(len).await) })
     }
 
     /// Reserves space for the first `len` bytes; the file's length stays as it is. The space
     /// is unwritten: it reads as nothing, and writing to it costs more than overwriting.
     pub fn preallocate(&self, len: u64) -> LocalBoxFuture<'_, io::Result<()>> {
-        Box::pin(async move { dispatch!(self, file => file.preallocate(len).await) })
+        Box::pin(async move { dispatch!(self, file => file.descriptor().preallocate(len).await) })
     }
 
     /// Closes this clone. Dropping does the same without waiting for it.

@@ -5,11 +5,12 @@
 //! closed.
 
 use std::fmt;
+use std::future::poll_fn;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::task::{Context, Poll};
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 
 use crate::context;
 use crate::engine::EngineHandle;
@@ -158,7 +159,7 @@ impl Stream {
     /// Reads what is there, at least one byte, waiting for it; 0 when the peer has closed its
     /// side (or `buf` is empty).
     pub async fn read(&self, buf: &mut [u8]) -> io::Result<usize> {
-        std::future::poll_fn(|cx| self.poll_read(cx, buf)).await
+        poll_fn(|cx| self.poll_read(cx, buf)).await
     }
 
     /// As [`Stream::read`].
@@ -166,11 +167,23 @@ impl Stream {
         dispatch!(self, stream => stream.poll_read(cx, buf))
     }
 
-    /// Sends all of `bufs`, in order and without a copy of ours, waiting for room as needed.
+    /// Sends all of `bufs`, in order, waiting for room as needed.
     /// After an error, or when the future is dropped midway, some may have been sent: the
     /// connection is of no more use.
     pub async fn write_vectored_all(&self, bufs: &[Bytes]) -> io::Result<()> {
-        dispatch!(self, stream => stream.write_vectored_all(bufs).await)
+        let mut left = &mut bufs.to_vec()[..];
+        while !left.is_empty() {
+            let mut sent = poll_fn(|cx| self.poll_write_vectored(cx, left)).await?;
+            while let Some(first) = left.first_mut() {
+                if sent < first.len() {
+                    first.advance(sent);
+                    break;
+                }
+                sent -= first.len();
+                left = &mut left[1..];
+            }
+        }
+        Ok(())
     }
 
     /// Sends some of `bufs`, at least one byte, waiting for room; 0 when there are none. While it
@@ -187,23 +200,23 @@ impl Stream {
     /// Bytes that have been written and that the peer has not taken yet (over a real network:
     /// its machine has not acknowledged).
     pub fn unsent_bytes(&self) -> io::Result<usize> {
-        dispatch!(self, stream => stream.unsent_bytes())
+        dispatch!(self, stream => stream.descriptor().unsent_bytes())
     }
 
     /// Whether the peer has ended its side, or the connection broke, though what it sent before may
     /// still be unread. A system call.
     pub fn peer_has_ended(&self) -> io::Result<bool> {
-        dispatch!(self, stream => stream.peer_has_ended())
+        dispatch!(self, stream => stream.descriptor().peer_has_ended())
     }
 
     /// Who is at the other end.
     pub fn peer_addr(&self) -> io::Result<SocketAddr> {
-        dispatch!(self, stream => stream.peer_addr())
+        dispatch!(self, stream => stream.descriptor().peer_addr())
     }
 
     /// This end's address.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
-        dispatch!(self, stream => stream.local_addr())
+        dispatch!(self, stream => stream.descriptor().local_addr())
     }
 
     /// Ends both directions at once. A read in progress returns 0, a write fails.

@@ -10,6 +10,7 @@ use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::net::{
     AddressFamily, SendAncillaryBuffer, SendFlags, SocketFlags, SocketType, ipproto, sockopt,
 };
+use smallvec::SmallVec;
 
 /// Connections that wait to be accepted; the kernel refuses more (and caps this at
 /// net.core.somaxconn).
@@ -52,93 +53,47 @@ pub(crate) fn listen(addr: SocketAddr, flags: SocketFlags) -> io::Result<(OwnedF
     Ok((socket, local))
 }
 
-pub(crate) fn peer_addr(fd: BorrowedFd<'_>) -> io::Result<SocketAddr> {
-    // None is a socket without a name, which TCP does not have.
-    let addr = rustix::net::getpeername(fd)?.ok_or(io::ErrorKind::NotConnected)?;
-    Ok(SocketAddr::try_from(addr)?)
-}
+/// A connected socket.
+pub(crate) struct Descriptor<'a>(pub(super) BorrowedFd<'a>);
 
-pub(crate) fn local_addr(fd: BorrowedFd<'_>) -> io::Result<SocketAddr> {
-    Ok(SocketAddr::try_from(rustix::net::getsockname(fd)?)?)
-}
-
-pub(crate) fn unsent_bytes(fd: BorrowedFd<'_>) -> io::Result<usize> {
-    // SAFETY: the opcode (SIOCOUTQ) writes one int, which is what the getter has room for.
-    let ask = unsafe { rustix::ioctl::Getter::<TIOCOUTQ, c_int>::new() };
-    // SAFETY: it changes nothing, and the descriptor is a TCP socket.
-    let count = unsafe { rustix::ioctl::ioctl(fd, ask) }?;
-    Ok(usize::try_from(count).unwrap_or(0))
-}
-
-/// Whether the peer has ended its side, or the connection broke; what it sent before may be unread.
-pub(crate) fn peer_has_ended(fd: BorrowedFd<'_>) -> io::Result<bool> {
-    let ended = PollFlags::RDHUP | PollFlags::ERR | PollFlags::HUP;
-    let mut asked = [PollFd::from_borrowed_fd(fd, PollFlags::RDHUP)];
-    rustix::event::poll(&mut asked, Some(&Timespec::default()))?;
-    let [told] = asked;
-    Ok(told.revents().intersects(ended))
-}
-
-/// What of a list of buffers is still to be sent. Never begins with an empty slice.
-pub(crate) struct Unsent<'a> {
-    bufs: &'a [Bytes],
-    /// Bytes of the first buffer that have been sent.
-    sent: usize,
-}
-
-impl<'a> Unsent<'a> {
-    pub(crate) fn new(bufs: &'a [Bytes]) -> Unsent<'a> {
-        let mut unsent = Unsent { bufs, sent: 0 };
-        unsent.advance(0);
-        unsent
+impl Descriptor<'_> {
+    pub(crate) fn peer_addr(self) -> io::Result<SocketAddr> {
+        // None is a socket without a name, which TCP does not have.
+        let addr = rustix::net::getpeername(self.0)?.ok_or(io::ErrorKind::NotConnected)?;
+        Ok(SocketAddr::try_from(addr)?)
     }
 
-    /// What is left of the first buffer, None when all has been sent.
-    pub(crate) fn first(&self) -> Option<&'a [u8]> {
-        self.bufs.first().map(|buf| &buf[self.sent..])
+    pub(crate) fn local_addr(self) -> io::Result<SocketAddr> {
+        Ok(SocketAddr::try_from(rustix::net::getsockname(self.0)?)?)
     }
 
-    /// Takes off `count` bytes, and empty buffers behind them.
-    pub(crate) fn advance(&mut self, mut count: usize) {
-        while let Some((first, rest)) = self.bufs.split_first() {
-            let left = first.len() - self.sent;
-            if count < left {
-                self.sent += count;
-                return;
-            }
-            count -= left;
-            self.bufs = rest;
-            self.sent = 0;
-        }
-        assert_eq!(count, 0, "more was sent than there was");
+    pub(crate) fn unsent_bytes(self) -> io::Result<usize> {
+        // SAFETY: the opcode (SIOCOUTQ) writes one int, which is what the getter has room for.
+        let ask = unsafe { rustix::ioctl::Getter::<TIOCOUTQ, c_int>::new() };
+        // SAFETY: it changes nothing, and the descriptor is a TCP socket.
+        let count = unsafe { rustix::ioctl::ioctl(self.0, ask) }?;
+        Ok(usize::try_from(count).unwrap_or(0))
+    }
+
+    /// Whether the peer has ended its side, or the connection broke; what it sent before may be unread.
+    pub(crate) fn peer_has_ended(self) -> io::Result<bool> {
+        let ended = PollFlags::RDHUP | PollFlags::ERR | PollFlags::HUP;
+        let mut asked = [PollFd::from_borrowed_fd(self.0, PollFlags::RDHUP)];
+        rustix::event::poll(&mut asked, Some(&Timespec::default()))?;
+        let [told] = asked;
+        Ok(told.revents().intersects(ended))
     }
 
     /// Sends as much as there is room for, without waiting.
-    pub(crate) fn send(&self, fd: BorrowedFd<'_>) -> rustix::io::Result<usize> {
-        let count = self.bufs.len().min(SLICES_MAX);
-        if let (Some(only), 1) = (self.first(), count) {
-            // Most answers: without a list the kernel has less to look at.
-            rustix::net::send(fd, only, SEND_FLAGS)
-        } else if count <= SLICES_ON_STACK {
-            let mut slices = [IoSlice::new(&[]); SLICES_ON_STACK];
-            for (slice, bytes) in slices.iter_mut().zip(self.slices()) {
-                *slice = IoSlice::new(bytes);
-            }
-            send(fd, &slices[..count])
-        } else {
-            let slices: Vec<_> = self.slices().take(count).map(IoSlice::new).collect();
-            send(fd, &slices)
-        }
+    pub(super) fn send(self, bufs: &[Bytes]) -> rustix::io::Result<usize> {
+        let bufs = bufs.iter().filter(|buf| !buf.is_empty()).take(SLICES_MAX);
+        let slices: SmallVec<[_; SLICES_ON_STACK]> = bufs.map(|buf| IoSlice::new(buf)).collect();
+        let flags = SendFlags::NOSIGNAL | SendFlags::DONTWAIT;
+        rustix::io::retry_on_intr(|| match &slices[..] {
+            [] => Ok(0),
+            // Without a list the kernel has less to look at.
+            [only] => rustix::net::send(self.0, only, flags),
+            all => rustix::net::sendmsg(self.0, all, &mut SendAncillaryBuffer::default(), flags),
+        })
     }
-
-    fn slices(&self) -> impl Iterator<Item = &'a [u8]> {
-        let rest = self.bufs.iter().skip(1);
-        self.first().into_iter().chain(rest.map(|buf| &buf[..]))
-    }
-}
-
-const SEND_FLAGS: SendFlags = SendFlags::NOSIGNAL.union(SendFlags::DONTWAIT);
-
-fn send(fd: BorrowedFd<'_>, slices: &[IoSlice<'_>]) -> rustix::io::Result<usize> {
-    rustix::net::sendmsg(fd, slices, &mut SendAncillaryBuffer::default(), SEND_FLAGS)
 }

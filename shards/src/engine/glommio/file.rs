@@ -9,12 +9,12 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use glommio::io::{DmaFile, OpenOptions, ReadResult};
-use rustix::fs::FlockOperation;
 
 use super::Shard;
+use crate::buf::SharedBuf;
 use crate::buf::home::{HomeRef, Payload};
-use crate::buf::{BLOCK_BYTES, SharedBuf};
-use crate::engine::{FILE_MODE, host, names};
+use crate::engine::files::{Descriptor, check_whole, read_all};
+use crate::engine::{FILE_MODE, host};
 
 #[derive(Clone)]
 pub(crate) struct File {
@@ -38,17 +38,9 @@ impl File {
         Ok(File { file, shard })
     }
 
-    fn fd(&self) -> BorrowedFd<'_> {
+    pub(crate) fn descriptor(&self) -> Descriptor<'_> {
         // SAFETY: the descriptor is open as long as `self.file` is there, which `self` borrows.
-        unsafe { BorrowedFd::borrow_raw(self.file.as_raw_fd()) }
-    }
-
-    pub(crate) fn try_lock(&self) -> io::Result<bool> {
-        match rustix::fs::flock(self.fd(), FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => Ok(true),
-            Err(rustix::io::Errno::WOULDBLOCK) => Ok(false),
-            Err(errno) => Err(errno.into()),
-        }
+        Descriptor(unsafe { BorrowedFd::borrow_raw(self.file.as_raw_fd()) })
     }
 
     pub(crate) async fn write(&self, pos: u64, buf: &SharedBuf) -> io::Result<()> {
@@ -56,15 +48,7 @@ impl File {
         let in_flight = self.shard.in_flight();
         let written = self.file.write_rc_at(source, pos).await;
         in_flight.landed();
-        let written = written?;
-        if written != buf.len() {
-            // A direct write stops short when the disk is full within it.
-            return Err(io::Error::new(
-                io::ErrorKind::StorageFull,
-                format!("{written} of {} bytes written at {pos}", buf.len()),
-            ));
-        }
-        Ok(())
+        check_whole(written?, pos, buf)
     }
 
     pub(crate) async fn sync(&self) -> io::Result<()> {
@@ -87,27 +71,7 @@ impl File {
     }
 
     pub(crate) async fn read(&self, pos: u64, len: usize) -> io::Result<Bytes> {
-        self.shard.home().free();
-        let first = self.read_once(pos, len).await?;
-        if first.len() == len || first.is_empty() || !first.len().is_multiple_of(BLOCK_BYTES) {
-            return Ok(first);
-        }
-        // Short at a block's end: the end of the file, or a read that the kernel split.
-        let mut whole = Vec::with_capacity(len);
-        whole.extend_from_slice(&first);
-        while whole.len() < len && whole.len().is_multiple_of(BLOCK_BYTES) {
-            let next = self
-                .read_once(pos + whole.len() as u64, len - whole.len())
-                .await?;
-            if next.is_empty() {
-                break;
-            }
-            whole.extend_from_slice(&next);
-        }
-        if whole.len() == first.len() {
-            return Ok(first);
-        }
-        Ok(Bytes::from(whole))
+        read_all(pos, len, async |pos, len| self.read_once(pos, len).await).await
     }
 
     async fn read_once(&self, pos: u64, len: usize) -> io::Result<Bytes> {
@@ -115,26 +79,6 @@ impl File {
         let result = self.file.read_at_aligned(pos, len).await;
         in_flight.landed();
         Ok(ReadBytes::lend(result?))
-    }
-
-    pub(crate) async fn size(&self) -> io::Result<u64> {
-        // Of an open file this is answered from memory. (glommio asks by path, which a rename
-        // changes.)
-        let stat = rustix::fs::fstat(self.fd())?;
-        u64::try_from(stat.st_size).map_err(io::Error::other)
-    }
-
-    pub(crate) async fn truncate(&self, len: u64) -> io::Result<()> {
-        // Its own descriptor: when this future and the file are dropped before the blocking
-        // thread comes to it, the number may belong to another file.
-        let fd = rustix::io::fcntl_dupfd_cloexec(self.fd(), 0)?;
-        names::off_loop(move || Ok(rustix::fs::ftruncate(fd, len)?)).await
-    }
-
-    pub(crate) async fn preallocate(&self, len: u64) -> io::Result<()> {
-        let fd = rustix::io::fcntl_dupfd_cloexec(self.fd(), 0)?;
-        let flags = rustix::fs::FallocateFlags::KEEP_SIZE;
-        names::off_loop(move || Ok(rustix::fs::fallocate(fd, flags, 0, len)?)).await
     }
 
     pub(crate) async fn close(self) {

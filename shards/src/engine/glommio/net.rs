@@ -6,7 +6,6 @@
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
-use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, IntoRawFd, OwnedFd};
@@ -21,7 +20,7 @@ use rustix::io::Errno;
 use rustix::net::{Shutdown, SocketFlags, sockopt};
 
 use super::{Shard, TaskHandle};
-use crate::engine::sockets::{self, Unsent};
+use crate::engine::sockets::{self, Descriptor};
 use crate::sync::Notify;
 use crate::task::{CatchPanic, TaskPanicked};
 
@@ -113,7 +112,7 @@ pub(crate) struct Accepted {
 
 impl Accepted {
     pub(crate) fn peer_addr(&self) -> io::Result<SocketAddr> {
-        sockets::peer_addr(self.socket.as_fd())
+        Descriptor(self.socket.as_fd()).peer_addr()
     }
 
     pub(crate) fn into_stream(self) -> io::Result<Stream> {
@@ -138,15 +137,13 @@ impl Stream {
 
     pub(crate) async fn connect(addr: SocketAddr) -> io::Result<Stream> {
         let stream = Stream::new(TcpStream::connect(addr).await?);
-        stream.with_fd(|fd| sockopt::set_tcp_nodelay(fd, true))?;
+        sockopt::set_tcp_nodelay(stream.descriptor().0, true)?;
         Ok(stream)
     }
 
-    fn with_fd<R>(&self, f: impl FnOnce(BorrowedFd<'_>) -> R) -> R {
-        let stream = self.stream.borrow();
-        // SAFETY: the stream, borrowed here, holds the descriptor open while `f` runs.
-        let fd = unsafe { BorrowedFd::borrow_raw(stream.as_raw_fd()) };
-        f(fd)
+    pub(crate) fn descriptor(&self) -> Descriptor<'_> {
+        // SAFETY: the stream holds the descriptor open for as long as `self` is borrowed.
+        Descriptor(unsafe { BorrowedFd::borrow_raw(self.stream.borrow().as_raw_fd()) })
     }
 
     pub(crate) fn poll_read(
@@ -160,68 +157,27 @@ impl Stream {
         Pin::new(&mut *self.stream.borrow_mut()).poll_read(cx, buf)
     }
 
-    pub(crate) async fn write_vectored_all(&self, bufs: &[Bytes]) -> io::Result<()> {
-        let mut left = Unsent::new(bufs);
-        while let Some(piece) = left.first() {
-            match self.with_fd(|fd| left.send(fd)) {
-                Ok(sent) => left.advance(sent),
-                Err(Errno::INTR) => {}
-                Err(Errno::AGAIN) => {
-                    let piece = &piece[..piece.len().min(WAITING_PIECE_BYTES)];
-                    let sent = poll_fn(|cx| {
-                        Pin::new(&mut *self.stream.borrow_mut()).poll_write(cx, piece)
-                    })
-                    .await?;
-                    left.advance(sent);
-                }
-                Err(errno) => return Err(errno.into()),
-            }
-        }
-        Ok(())
-    }
-
     pub(crate) fn poll_write_vectored(
         &self,
         cx: &mut Context<'_>,
         bufs: &[Bytes],
     ) -> Poll<io::Result<usize>> {
-        let left = Unsent::new(bufs);
-        let Some(piece) = left.first() else {
-            return Poll::Ready(Ok(0));
-        };
-        loop {
-            return match self.with_fd(|fd| left.send(fd)) {
-                Ok(sent) => Poll::Ready(Ok(sent)),
-                Err(Errno::INTR) => continue,
-                // What waits is only whether there is room: nothing is sent before it is polled
-                // again, so what comes then need not lie where it lay.
-                Err(Errno::AGAIN) => {
-                    let piece = &piece[..piece.len().min(WAITING_PIECE_BYTES)];
-                    Pin::new(&mut *self.stream.borrow_mut()).poll_write(cx, piece)
-                }
-                Err(errno) => Poll::Ready(Err(errno.into())),
-            };
+        match (
+            self.descriptor().send(bufs),
+            bufs.iter().find(|buf| !buf.is_empty()),
+        ) {
+            // What waits is only whether there is room: nothing is sent before it is polled
+            // again, so what comes then need not lie where it lay.
+            (Err(Errno::AGAIN), Some(piece)) => {
+                let piece = &piece[..piece.len().min(WAITING_PIECE_BYTES)];
+                Pin::new(&mut *self.stream.borrow_mut()).poll_write(cx, piece)
+            }
+            (sent, _) => Poll::Ready(Ok(sent?)),
         }
     }
 
-    pub(crate) fn unsent_bytes(&self) -> io::Result<usize> {
-        self.with_fd(sockets::unsent_bytes)
-    }
-
-    pub(crate) fn peer_has_ended(&self) -> io::Result<bool> {
-        self.with_fd(sockets::peer_has_ended)
-    }
-
-    pub(crate) fn peer_addr(&self) -> io::Result<SocketAddr> {
-        self.with_fd(sockets::peer_addr)
-    }
-
-    pub(crate) fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.with_fd(sockets::local_addr)
-    }
-
     pub(crate) fn shutdown(&self) -> io::Result<()> {
-        self.with_fd(|fd| Ok(rustix::net::shutdown(fd, Shutdown::Both)?))
+        Ok(rustix::net::shutdown(self.descriptor().0, Shutdown::Both)?)
     }
 }
 

@@ -9,13 +9,13 @@ use std::path::Path;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use rustix::fs::FlockOperation;
 
 use super::Shard;
 use super::blocking::Blocking;
 use super::operations::{Operations, answer};
 use super::work::Work;
-use crate::buf::{BLOCK_BYTES, DmaBuf, SharedBuf};
+use crate::buf::{DmaBuf, SharedBuf};
+use crate::engine::files::{Descriptor, check_whole, read_all};
 use crate::engine::{host, names};
 
 /// How often an operation is begun again that the kernel broke off without doing it (EINTR,
@@ -93,17 +93,9 @@ impl File {
         Ok(File { file, operations })
     }
 
-    fn fd(&self) -> BorrowedFd<'_> {
+    pub(crate) fn descriptor(&self) -> Descriptor<'_> {
         // SAFETY: the descriptor is open as long as `self.file` is there, which `self` borrows.
-        unsafe { BorrowedFd::borrow_raw(self.file.number) }
-    }
-
-    pub(crate) fn try_lock(&self) -> io::Result<bool> {
-        match rustix::fs::flock(self.fd(), FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => Ok(true),
-            Err(rustix::io::Errno::WOULDBLOCK) => Ok(false),
-            Err(errno) => Err(errno.into()),
-        }
+        Descriptor(unsafe { BorrowedFd::borrow_raw(self.file.number) })
     }
 
     pub(crate) async fn write(&self, pos: u64, buf: &SharedBuf) -> io::Result<()> {
@@ -114,7 +106,7 @@ impl File {
             bytes: at_once(buf.len())?,
         };
         let (result, _work) = run(&self.operations, work).await;
-        is_whole(result, pos, buf)
+        check_whole(answer(result)?, pos, buf)
     }
 
     pub(crate) async fn sync(&self) -> io::Result<()> {
@@ -145,7 +137,7 @@ impl File {
             written_nanos: Box::default(),
         };
         let (result, work) = run(&self.operations, work).await;
-        is_whole(result, pos, buf)?;
+        check_whole(answer(result)?, pos, buf)?;
         let Work::WriteAndSync { written_nanos, .. } = work else {
             unreachable!("an operation gives its work back");
         };
@@ -154,29 +146,7 @@ impl File {
     }
 
     pub(crate) async fn read(&self, pos: u64, len: usize) -> io::Result<Bytes> {
-        if let Some(home) = crate::engine::current_home() {
-            home.free();
-        }
-        let first = self.read_once(pos, len).await?;
-        if first.len() == len || first.is_empty() || !first.len().is_multiple_of(BLOCK_BYTES) {
-            return Ok(first);
-        }
-        // Short at a block's end: the end of the file, or a read that the kernel split.
-        let mut whole = Vec::with_capacity(len);
-        whole.extend_from_slice(&first);
-        while whole.len() < len && whole.len().is_multiple_of(BLOCK_BYTES) {
-            let next = self
-                .read_once(pos + whole.len() as u64, len - whole.len())
-                .await?;
-            if next.is_empty() {
-                break;
-            }
-            whole.extend_from_slice(&next);
-        }
-        if whole.len() == first.len() {
-            return Ok(first);
-        }
-        Ok(Bytes::from(whole))
+        read_all(pos, len, async |pos, len| self.read_once(pos, len).await).await
     }
 
     async fn read_once(&self, pos: u64, len: usize) -> io::Result<Bytes> {
@@ -193,25 +163,6 @@ impl File {
         };
         // The kernel has filled that much.
         Ok(DmaBuf::filled(buffer, read).map_or_else(Bytes::new, |buf| buf.freeze().bytes()))
-    }
-
-    pub(crate) async fn size(&self) -> io::Result<u64> {
-        // Of an open file this is answered from memory.
-        let stat = rustix::fs::fstat(self.fd())?;
-        u64::try_from(stat.st_size).map_err(io::Error::other)
-    }
-
-    pub(crate) async fn truncate(&self, len: u64) -> io::Result<()> {
-        // Its own descriptor: when this future and the file are dropped before the blocking
-        // thread comes to it, the number may belong to another file.
-        let fd = rustix::io::fcntl_dupfd_cloexec(self.fd(), 0)?;
-        names::off_loop(move || Ok(rustix::fs::ftruncate(fd, len)?)).await
-    }
-
-    pub(crate) async fn preallocate(&self, len: u64) -> io::Result<()> {
-        let fd = rustix::io::fcntl_dupfd_cloexec(self.fd(), 0)?;
-        let flags = rustix::fs::FallocateFlags::KEEP_SIZE;
-        names::off_loop(move || Ok(rustix::fs::fallocate(fd, flags, 0, len)?)).await
     }
 
     pub(crate) async fn close(self) {
@@ -231,16 +182,4 @@ fn is_broken_off(result: i32) -> bool {
 /// A length as the kernel takes it at once.
 fn at_once(len: usize) -> io::Result<u32> {
     u32::try_from(len).map_err(|_| io::ErrorKind::InvalidInput.into())
-}
-
-/// Whether all of the buffer was written. A direct write stops short when the disk is full within it.
-fn is_whole(result: i32, pos: u64, buf: &SharedBuf) -> io::Result<()> {
-    let written = answer(result)?;
-    if written == buf.len() {
-        return Ok(());
-    }
-    Err(io::Error::new(
-        io::ErrorKind::StorageFull,
-        format!("{written} of {} bytes written at {pos}", buf.len()),
-    ))
 }

@@ -5,7 +5,6 @@
 //! connection that comes while an accept is given up stays in the listener's backlog.
 
 use std::cell::{Cell, RefCell};
-use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
@@ -21,7 +20,7 @@ use super::operations::{Operation, Operations, Told, answer};
 use super::work::Work;
 use crate::context;
 use crate::engine::EngineHandle;
-use crate::engine::sockets::{self, Unsent};
+use crate::engine::sockets::{self, Descriptor};
 
 const READABLE: u32 = libc::POLLIN as u32;
 const WRITABLE: u32 = libc::POLLOUT as u32;
@@ -149,7 +148,7 @@ pub(crate) struct Accepted {
 
 impl Accepted {
     pub(crate) fn peer_addr(&self) -> io::Result<SocketAddr> {
-        sockets::peer_addr(self.socket.as_fd())
+        Descriptor(self.socket.as_fd()).peer_addr()
     }
 
     pub(crate) fn into_stream(self) -> io::Result<Stream> {
@@ -227,55 +226,24 @@ impl Stream {
         }
     }
 
-    pub(crate) async fn write_vectored_all(&self, bufs: &[Bytes]) -> io::Result<()> {
-        let mut left = Unsent::new(bufs);
-        while left.first().is_some() {
-            let sent = poll_fn(|cx| self.poll_send(cx, &left)).await?;
-            left.advance(sent);
-        }
-        Ok(())
-    }
-
     pub(crate) fn poll_write_vectored(
         &self,
         cx: &mut Context<'_>,
         bufs: &[Bytes],
     ) -> Poll<io::Result<usize>> {
-        let left = Unsent::new(bufs);
-        if left.first().is_none() {
-            return Poll::Ready(Ok(0));
-        }
-        self.poll_send(cx, &left)
-    }
-
-    fn poll_send(&self, cx: &mut Context<'_>, left: &Unsent<'_>) -> Poll<io::Result<usize>> {
         loop {
             if self.writes.is_on() {
                 ready!(self.writes.poll(&self.socket, cx))?;
             }
-            match left.send(self.socket.fd.as_fd()) {
-                Ok(sent) => return Poll::Ready(Ok(sent)),
-                Err(Errno::INTR) => {}
+            match self.descriptor().send(bufs) {
                 Err(Errno::AGAIN) => ready!(self.writes.poll(&self.socket, cx))?,
-                Err(errno) => return Poll::Ready(Err(errno.into())),
+                sent => return Poll::Ready(Ok(sent?)),
             }
         }
     }
 
-    pub(crate) fn unsent_bytes(&self) -> io::Result<usize> {
-        sockets::unsent_bytes(self.socket.fd.as_fd())
-    }
-
-    pub(crate) fn peer_has_ended(&self) -> io::Result<bool> {
-        sockets::peer_has_ended(self.socket.fd.as_fd())
-    }
-
-    pub(crate) fn peer_addr(&self) -> io::Result<SocketAddr> {
-        sockets::peer_addr(self.socket.fd.as_fd())
-    }
-
-    pub(crate) fn local_addr(&self) -> io::Result<SocketAddr> {
-        sockets::local_addr(self.socket.fd.as_fd())
+    pub(crate) fn descriptor(&self) -> Descriptor<'_> {
+        Descriptor(self.socket.fd.as_fd())
     }
 
     pub(crate) fn shutdown(&self) -> io::Result<()> {

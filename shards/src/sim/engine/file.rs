@@ -58,6 +58,11 @@ impl File {
         }
     }
 
+    /// Without a kernel it answers for itself.
+    pub(crate) fn descriptor(&self) -> &Self {
+        self
+    }
+
     pub(crate) fn try_lock(&self) -> io::Result<bool> {
         self.descriptor
             .shard

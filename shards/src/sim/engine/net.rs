@@ -144,19 +144,9 @@ impl Stream {
         shared.world(|world| world.net_read(*conn, *side, cx.waker(), buf))
     }
 
-    pub(crate) async fn write_vectored_all(&self, bufs: &[Bytes]) -> io::Result<()> {
-        let Socket { shared, conn, side } = &self.socket;
-        for buf in bufs {
-            let mut sent = 0;
-            while sent < buf.len() {
-                let rest = &buf[sent..];
-                let write = |cx: &mut Context<'_>| {
-                    shared.world(|world| world.net_write(*conn, *side, cx.waker(), rest))
-                };
-                sent += poll_fn(write).await?;
-            }
-        }
-        Ok(())
+    /// Without a kernel it answers for itself.
+    pub(crate) fn descriptor(&self) -> &Self {
+        self
     }
 
     pub(crate) fn poll_write_vectored(
