@@ -186,11 +186,16 @@ pub(crate) fn skim_record(
     bytes: &mut Decompressor<'_>,
     index: u32,
 ) -> Result<RecordFacts, RecordError> {
-    let len = take_length(bytes, index)?;
-    if bytes.buffered().len() >= len {
-        let mut body = bytes.take(len);
-        return facts(&mut body).map_err(|stop| failed(stop, index));
+    let chunk = bytes.fill()?;
+    let mut rest = chunk;
+    if let Some(len) = take_varint(&mut rest)
+        && let Some((mut body, rest)) = rest.split_at_checked(len as usize)
+    {
+        let (found, taken) = (facts(&mut body), chunk.len() - rest.len());
+        bytes.consume(taken);
+        return found.map_err(|stop| failed(stop, index));
     }
+    let len = take_length(bytes, index)?;
     facts(&mut Streamed { bytes, left: len }).map_err(|stop| failed(stop, index))
 }
 
