@@ -23,11 +23,13 @@ use glommio::io::DmaBuffer;
 
 pub(crate) mod home;
 mod pack;
+mod spares;
 #[cfg(test)]
 mod tests;
 
 use home::{HomeRef, Payload};
 pub use pack::{Pack, Packed};
+pub use spares::Spares;
 
 /// The unit of direct I/O: positions and lengths of file operations are multiples of it.
 pub const BLOCK_BYTES: usize = 4096;

@@ -6,6 +6,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::fmt;
+use std::mem::ManuallyDrop;
 use std::rc::Rc;
 
 use crate::engine::EngineHandle;
@@ -56,7 +57,9 @@ impl ShardContext {
 }
 
 thread_local! {
-    static CURRENT: RefCell<Option<Rc<ShardContext>>> = const { RefCell::new(None) };
+    // Without a destructor, which each use would have to ask about: the guards leave nothing in it.
+    static CURRENT: ManuallyDrop<RefCell<Option<Rc<ShardContext>>>> =
+        const { ManuallyDrop::new(RefCell::new(None)) };
 }
 
 /// Makes `context` current until the guard is dropped, then what was current before.
@@ -75,8 +78,7 @@ pub(crate) struct ContextGuard {
 impl Drop for ContextGuard {
     fn drop(&mut self) {
         let before = self.before.take();
-        // The thread-local is gone only when the thread is ending: nothing is left to restore.
-        drop(CURRENT.try_with(|current| current.replace(before)));
+        drop(CURRENT.with(|current| current.replace(before)));
     }
 }
 
@@ -95,8 +97,7 @@ pub(crate) fn with<R>(f: impl FnOnce(&Rc<ShardContext>) -> R) -> R {
 
 /// Runs `f` on the current shard's context, if there is one.
 pub(crate) fn with_current(f: impl FnOnce(&ShardContext)) {
-    // The thread-local is gone only when the thread is ending: then no shard runs.
-    let _ran = CURRENT.try_with(|current| {
+    CURRENT.with(|current| {
         if let Some(context) = current.borrow().as_ref() {
             f(context);
         }
@@ -108,12 +109,9 @@ pub(crate) fn current() -> Rc<ShardContext> {
     with(Rc::clone)
 }
 
-/// The current shard's context, or None outside a shard (or when the thread is ending).
+/// The current shard's context, or None outside a shard.
 pub(crate) fn try_current() -> Option<Rc<ShardContext>> {
-    CURRENT
-        .try_with(|current| current.try_borrow().ok().and_then(|c| c.clone()))
-        .ok()
-        .flatten()
+    CURRENT.with(|current| current.try_borrow().ok().and_then(|c| c.clone()))
 }
 
 /// Whether this code runs on a shard, so that the free functions may be used.

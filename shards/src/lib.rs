@@ -48,7 +48,7 @@ pub use acknowledgements::{Acknowledged, Acknowledgements, record_acknowledgemen
 pub use allocator::Recycling;
 pub use aside::{apart, aside};
 pub use boot::{BootError, Engine, Poll, Release, RunConfig, Running, ShardPanicked, run};
-pub use buf::{BLOCK_BYTES, DmaBuf, Pack, Packed, SharedBuf, allocation_of, footprint};
+pub use buf::{BLOCK_BYTES, DmaBuf, Pack, Packed, SharedBuf, Spares, allocation_of, footprint};
 pub use context::{ShardId, in_shard, shard, shard_count};
 pub use counters::{Counter, Counters, count, count_many, counters};
 pub use cpus::{default_shards, usable_cpus};
@@ -75,7 +75,7 @@ pub use task::{
     yield_now,
 };
 pub use time::{
-    Elapsed, Instant, Sleep, now, random_u64, random_uuid, sleep, sleep_until, timeout,
+    Elapsed, Instant, Sleep, now, poll_began, random_u64, random_uuid, sleep, sleep_until, timeout,
     wall_clock_ms,
 };
 pub use work::Work;

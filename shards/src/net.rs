@@ -18,6 +18,10 @@ use crate::engine::glommio::net as glommio;
 use crate::engine::native::net as native;
 use crate::sim::engine::net as sim;
 
+/// So much is received into a buffer of the engine's at once, and so much may be sent with the shard's next look
+/// at the kernel: blocks of this size are the largest that a shard keeps at hand.
+pub(crate) const SMALL_BYTES_MAX: usize = 2048;
+
 /// The addresses of a host. A name is looked up on a thread of its own.
 ///
 /// # Errors
@@ -167,6 +171,25 @@ impl Stream {
         dispatch!(self, stream => stream.poll_read(cx, buf))
     }
 
+    /// Ready when a read may find something. Where the engine has already received all there is, 2 KiB at most,
+    /// these bytes in their buffer, which saves a copy; `None`: call [`Stream::poll_read`].
+    #[inline]
+    pub fn poll_received(&self, cx: &mut Context<'_>) -> Poll<io::Result<Option<Vec<u8>>>> {
+        match &self.inner {
+            StreamInner::Native(stream) => stream.poll_received(cx),
+            StreamInner::Glommio(_) | StreamInner::Sim(_) => Poll::Ready(Ok(None)),
+        }
+    }
+
+    /// Ready when the socket has all that was written. A stream that ends before that, while its socket is full,
+    /// loses its last write.
+    pub fn poll_flush(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match &self.inner {
+            StreamInner::Native(stream) => stream.poll_flush(cx),
+            StreamInner::Glommio(_) | StreamInner::Sim(_) => Poll::Ready(Ok(())),
+        }
+    }
+
     /// Sends all of `bufs`, in order, waiting for room as needed.
     /// After an error, or when the future is dropped midway, some may have been sent: the
     /// connection is of no more use.
@@ -183,12 +206,13 @@ impl Stream {
                 left = &mut left[1..];
             }
         }
-        Ok(())
+        poll_fn(|cx| self.poll_flush(cx)).await
     }
 
     /// Sends some of `bufs`, at least one byte, waiting for room; 0 when there are none. While it
     /// waits nothing is sent, so the next call may bring other buffers, and a future around it
-    /// may be dropped.
+    /// may be dropped. Up to 2 KiB may be copied and leave with the shard's next look at the kernel; the next
+    /// write or [flush](Stream::poll_flush) tells their error.
     pub fn poll_write_vectored(
         &self,
         cx: &mut Context<'_>,

@@ -61,6 +61,14 @@ pub fn now() -> Instant {
     }))
 }
 
+/// When the current poll began, or later: [`now`] without a look at the clock, for what has woken the task.
+pub fn poll_began() -> Instant {
+    context::with(|context| match &context.engine {
+        EngineHandle::Native(shard) => Instant(shard.poll_began_nanos()),
+        EngineHandle::Glommio(_) | EngineHandle::Sim(_) => now(),
+    })
+}
+
 /// Milliseconds since 1970: the clock of record timestamps. It may jump either way.
 pub fn wall_clock_ms() -> i64 {
     context::with(|context| match &context.engine {

@@ -20,15 +20,15 @@ const SMALL_BYTES_MAX: usize = 2048;
 const CLASSES: usize = SMALL_BYTES_MAX / CLASS_BYTES;
 
 const KEPT_BYTES: usize = 1 << 20;
-const KEPT_BYTES_OF_CLASS: usize = 128 << 10;
+const KEPT_BYTES_OF_CLASS: usize = 256 << 10;
 
 /// What the C library aligns each block to.
 const ALIGN: usize = 16;
 
 /// One thread's. Each kept block begins with the address of the next of its class.
 struct Kept {
-    is_on: bool,
-    bytes: usize,
+    /// What it may keep beyond what it has.
+    room: usize,
     first: [*mut u8; CLASSES],
     of_class: [usize; CLASSES],
 }
@@ -37,8 +37,7 @@ thread_local! {
     // Without a destructor, so that it may be used while a thread ends.
     static KEPT: UnsafeCell<Kept> = const {
         UnsafeCell::new(Kept {
-            is_on: false,
-            bytes: 0,
+            room: 0,
             first: [ptr::null_mut(); CLASSES],
             of_class: [0; CLASSES],
         })
@@ -63,12 +62,12 @@ fn bytes_of(class: usize) -> usize {
 /// Keeps what is freed on this thread, or gives all of it back and keeps no more.
 pub(super) fn keep(is_on: bool) {
     with_kept(|kept| {
-        kept.is_on = is_on;
-        while !is_on && let Some(class) = kept.first.iter().position(|block| !block.is_null()) {
+        while let Some(class) = kept.first.iter().position(|block| !block.is_null()) {
             let block = kept.take(class);
             // SAFETY: it came from the C library's allocator, and nobody has it any more.
             unsafe { libc::free(block.cast::<c_void>()) };
         }
+        kept.room = if is_on { KEPT_BYTES } else { 0 };
     });
 }
 
@@ -101,7 +100,7 @@ impl Kept {
             // SAFETY: a kept block begins with the next one's address, and is aligned for it.
             self.first[class] = unsafe { block.cast::<*mut u8>().read() };
             self.of_class[class] -= bytes_of(class);
-            self.bytes -= bytes_of(class);
+            self.room += bytes_of(class);
         }
         block
     }
@@ -109,16 +108,14 @@ impl Kept {
     /// False if it is to be freed instead.
     fn put(&mut self, block: *mut u8, class: usize) -> bool {
         let bytes = bytes_of(class);
-        let fits =
-            self.bytes + bytes <= KEPT_BYTES && self.of_class[class] + bytes <= KEPT_BYTES_OF_CLASS;
-        if !self.is_on || !fits {
+        if bytes > self.room || self.of_class[class] + bytes > KEPT_BYTES_OF_CLASS {
             return false;
         }
         // SAFETY: nobody uses the block; it holds an address, and is aligned for one.
         unsafe { block.cast::<*mut u8>().write(self.first[class]) };
         self.first[class] = block;
         self.of_class[class] += bytes;
-        self.bytes += bytes;
+        self.room -= bytes;
         true
     }
 }
@@ -128,7 +125,7 @@ mod tests {
     use super::*;
 
     fn kept() -> usize {
-        with_kept(|kept| kept.bytes)
+        with_kept(|kept| kept.of_class.iter().sum())
     }
 
     fn free(block: *mut u8, class: usize) {
@@ -154,8 +151,8 @@ mod tests {
         for (block, class) in all {
             free(block, class);
         }
+        assert!(kept() <= KEPT_BYTES && kept() > KEPT_BYTES / 2);
         with_kept(|kept| {
-            assert!(kept.bytes <= KEPT_BYTES && kept.bytes > KEPT_BYTES / 2);
             let most = kept.of_class.iter().max().unwrap();
             assert!(*most <= KEPT_BYTES_OF_CLASS);
         });

@@ -5,7 +5,7 @@ use std::thread;
 
 use glommio::io::DmaBuffer;
 
-use super::{DmaBuf, Pack, SharedBuf, allocation_of};
+use super::{DmaBuf, Pack, SharedBuf, Spares, allocation_of};
 use crate::engine::current_home;
 use crate::{RunConfig, run, usable_cpus};
 
@@ -145,4 +145,23 @@ fn parts_of_a_pack_are_copies_that_never_move_and_tell_of_their_chunk_until_the_
 fn used(chunks: &[Vec<(Vec<u8>, bytes::Bytes)>]) -> usize {
     let last = chunks.last().into_iter().flatten();
     last.map(|(_, bytes)| bytes.len()).sum()
+}
+
+#[test]
+fn a_spare_is_filled_again_only_when_nobody_has_it_and_keeps_nothing_of_before() {
+    on_a_shard(|| {
+        let mut spares = Spares::default();
+        let mut fill = |piece: &[u8]| {
+            let (buf, ()) = spares.gathered(4096, 8, [piece].into_iter(), |bytes| bytes[0] += 1);
+            let fresh = DmaBuf::gathered(4096, 8, [piece]);
+            assert_eq!((buf[0], &buf[1..]), (1, &fresh[1..]));
+            buf
+        };
+        let address = fill(&[1; 3000]).as_ptr();
+        let read = fill(&[2; 100]).bytes();
+        assert_eq!(read.as_ptr(), address);
+        let written = fill(&[3; 100]).write_source();
+        fill(&[4; 4000]);
+        assert_eq!((read[8], written.as_bytes()[8]), (2, 3));
+    });
 }

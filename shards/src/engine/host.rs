@@ -1,15 +1,12 @@
 //! What every engine on this machine takes from it alike: clocks, randomness, and its end.
 
-use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The exit code of a process ended by `fatal` (EX_IOERR).
 const FATAL_EXIT_CODE: i32 = 74;
 
 /// What all instants count from. One for the process, so that shards may compare theirs.
-fn clock_base() -> u64 {
-    static BASE: OnceLock<u64> = OnceLock::new();
-    *BASE.get_or_init(|| Clock::Monotonic.nanos())
-}
+static BASE_NANOS: AtomicU64 = AtomicU64::new(0);
 
 /// The kernel's clocks that count from zero on, and have 584 years to go.
 #[derive(Clone, Copy)]
@@ -37,14 +34,14 @@ impl Clock {
     }
 }
 
-/// Sets the clock's beginning, at the latest now.
+/// Sets the clock's beginning, at the latest now. Each shard does so before it looks at the clock.
 pub(crate) fn begin() {
-    clock_base();
+    let now = Clock::Monotonic.nanos();
+    let _first = BASE_NANOS.compare_exchange(0, now, Ordering::AcqRel, Ordering::Acquire);
 }
 
 pub(crate) fn now_nanos() -> u64 {
-    let base = clock_base();
-    Clock::Monotonic.nanos().saturating_sub(base)
+    Clock::Monotonic.nanos() - BASE_NANOS.load(Ordering::Relaxed)
 }
 
 pub(crate) fn wall_clock_ms() -> i64 {

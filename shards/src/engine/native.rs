@@ -72,6 +72,8 @@ struct Inner {
     /// Woken after the next look at the kernel.
     after_look: RefCell<Vec<Waker>>,
     blocking: Rc<Blocking>,
+    /// While the shard has only just woken: until when sends and bells wait for its next sleep.
+    brief_until_nanos: Cell<Option<u64>>,
     home: Arc<Home>,
     watch: StallWatch,
     /// For how long the task that is polled had been ready, if it works for a user.
@@ -102,13 +104,13 @@ impl Shard {
         let queue = Arc::clone(&inner.queue);
         let beside = TaskOf {
             name,
+            queue,
             user,
             ready_nanos: AtomicU64::new(0),
         };
-        let (runnable, task) = async_task::Builder::new().metadata(beside).spawn_local(
-            move |_| Living { future, alive },
-            move |runnable| queue.schedule(runnable),
-        );
+        let (runnable, task) = async_task::Builder::new()
+            .metadata(beside)
+            .spawn_local(move |_| Living { future, alive }, Queue::schedule);
         inner.alive.borrow_mut()[id] = runnable.waker();
         runnable.schedule();
         TaskHandle { task }
@@ -141,6 +143,11 @@ impl Shard {
     /// The poll that is being made has found nothing to do.
     pub(crate) fn looked_on(&self) {
         self.inner.watch.looked_on();
+    }
+
+    /// See [`crate::poll_began`].
+    pub(crate) fn poll_began_nanos(&self) -> u64 {
+        self.inner.watch.upto_nanos()
     }
 
     /// See [`crate::stood_in_line`].

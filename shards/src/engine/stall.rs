@@ -101,12 +101,17 @@ impl StallWatch {
             true => took,
             false => self.took_long(name, now, took),
         };
-        if let Some(work) = &self.work
-            && !self.looked_on.take()
-        {
-            work.add(crate::context::shard(), Duration::from_nanos(took));
+        if !self.looked_on.take() {
+            self.worked(took);
         }
         ran
+    }
+
+    /// The shard has worked for so long.
+    pub(super) fn worked(&self, nanos: u64) {
+        if let Some(work) = &self.work {
+            work.add(crate::context::shard(), Duration::from_nanos(nanos));
+        }
     }
 
     /// The poll that is being made has found nothing to do.

@@ -113,8 +113,8 @@ struct Kind {
     /// Of the whole requests: how many in each bucket, and how long those were in each stage.
     totals: Cells,
     stages_of_totals: [[AtomicU64; STAGES]; BUCKETS],
-    /// Of each stage by itself, with the sum of its times.
-    stages: [(Cells, AtomicU64); STAGES],
+    /// Of each stage by itself.
+    stages: [Cells; STAGES],
 }
 
 fn zeros<const N: usize>() -> [AtomicU64; N] {
@@ -134,21 +134,21 @@ impl Kind {
         Box::new(Kind {
             totals: zeros(),
             stages_of_totals: std::array::from_fn(|_| zeros()),
-            stages: std::array::from_fn(|_| (zeros(), AtomicU64::new(0))),
+            stages: std::array::from_fn(|_| zeros()),
         })
     }
 
     fn record(&self, times: &StageTimes) {
         let bucket = bucket_of(times.total());
         add(&self.totals[bucket], 1);
+        let sums = &self.stages_of_totals[bucket];
         for (place, &nanos) in times.nanos.iter().enumerate() {
-            if times.passed & 1 << place == 0 {
-                continue;
+            if nanos > 0 {
+                add(&sums[place], nanos);
+                add(&self.stages[place][bucket_of(nanos)], 1);
+            } else if times.passed & 1 << place != 0 {
+                add(&self.stages[place][0], 1);
             }
-            add(&self.stages_of_totals[bucket][place], nanos);
-            let (cells, sum) = &self.stages[place];
-            add(&cells[bucket_of(nanos)], 1);
-            add(sum, nanos);
         }
     }
 }
@@ -200,17 +200,17 @@ impl Latencies {
             let cells = cells.iter();
             cells.map(|cell| cell.load(Ordering::Relaxed)).collect()
         };
+        let stages_of_totals: Vec<_> = kind.stages_of_totals.iter().map(|row| read(row)).collect();
+        let stage = |place: usize| Histogram {
+            counts: read(&kind.stages[place]),
+            sum_ns: stages_of_totals
+                .iter()
+                .fold(0, |sum, row| row[place].wrapping_add(sum)),
+        };
         Some(Snapshot {
             totals: read(&kind.totals),
-            stages_of_totals: kind.stages_of_totals.iter().map(|row| read(row)).collect(),
-            stages: kind
-                .stages
-                .iter()
-                .map(|(cells, sum)| Histogram {
-                    counts: read(cells),
-                    sum_ns: sum.load(Ordering::Relaxed),
-                })
-                .collect(),
+            stages: (0..STAGES).map(stage).collect(),
+            stages_of_totals,
         })
     }
 }

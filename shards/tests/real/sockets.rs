@@ -1,5 +1,6 @@
 //! Sockets over the loopback.
 
+use std::future::poll_fn;
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::mpsc::channel;
@@ -290,6 +291,75 @@ fn an_accept_that_is_given_up_loses_no_connection() {
             let server = server.into_stream().unwrap();
             let client = client.await.unwrap().unwrap();
             assert_eq!(client.local_addr().unwrap(), server.peer_addr().unwrap());
+        }
+    })
+    .unwrap();
+}
+
+/// Writes without a flush.
+async fn write(stream: &Stream, bytes: &[u8]) -> std::io::Result<usize> {
+    let bytes = [Bytes::copy_from_slice(bytes)];
+    poll_fn(|cx| stream.poll_write_vectored(cx, &bytes)).await
+}
+
+#[test]
+fn small_writes_that_fill_the_socket_arrive_though_the_writer_never_comes_back() {
+    on_shards(1, |_| async {
+        let (client, server) = pair().await;
+        let mut sent = Vec::new();
+        loop {
+            let next: Vec<u8> = (sent.len()..)
+                .take(1999)
+                .map(|at| (at % 251) as u8)
+                .collect();
+            match shards::timeout(Duration::from_millis(100), write(&server, &next)).await {
+                Ok(count) => sent.extend(&next[..count.unwrap()]),
+                Err(_full) => break,
+            }
+        }
+        let mut got = vec![0; sent.len()];
+        read_exact(&client, &mut got).await;
+        assert!(got == sent, "the bytes differ");
+    })
+    .unwrap();
+}
+
+#[test]
+fn a_small_write_leaves_before_its_stream_ends_and_its_failure_stays() {
+    on_shards(1, |_| async {
+        let (client, server) = pair().await;
+        write(&server, b"last").await.unwrap();
+        drop(server);
+        read_exact(&client, &mut [0; 4]).await;
+        while write(&client, b"x").await.is_ok() {}
+        assert!(write(&client, b"x").await.is_err());
+    })
+    .unwrap();
+}
+
+#[test]
+fn more_arrivals_at_once_than_a_ring_has_buffers_are_all_read() {
+    on_shards(1, |_| async {
+        let mut ends = Vec::new();
+        for index in 0..200 {
+            let (client, server) = pair().await;
+            // Around the size of such a buffer.
+            let bytes: Bytes = (0..1950 + index).map(|at| (at * index) as u8).collect();
+            let mut got = vec![0; bytes.len()];
+            let reader = shards::spawn("reader", async move {
+                for part in got.chunks_mut(1 + index * 20) {
+                    read_exact(&server, part).await;
+                }
+                got
+            });
+            ends.push((client, bytes, reader));
+        }
+        shards::yield_now().await;
+        for (client, bytes, _) in &ends {
+            assert_eq!(write(client, bytes).await.unwrap(), bytes.len());
+        }
+        for (_client, bytes, reader) in ends {
+            assert!(reader.await.unwrap() == bytes);
         }
     })
     .unwrap();

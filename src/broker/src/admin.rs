@@ -8,8 +8,8 @@ use crate::config::{
 };
 use crate::coordinator::{INTERNAL_TOPICS, internal_topic};
 use crate::metadata::{
-    ControllerReply, ControllerRequest, CreatePartitions, CreateTopic, CreateTopicOutcome,
-    DeletedTopic, SecurityReply, SecurityRequest, TopicKey, broker_scope, check_topic_name,
+    Controller, CreatePartitions, CreateTopic, CreateTopicOutcome, DeletedTopic, SecurityReply,
+    SecurityRequest, TopicKey, broker_scope, check_topic_name, fresh_topic_id,
     unexpected_broker_id, unknown_resource,
 };
 use crate::reach::Reach;
@@ -28,26 +28,27 @@ impl Broker {
 
     /// Changes what is known of users: durable, and in force on every shard, when it answers.
     pub async fn secure(&self, request: SecurityRequest) -> Result<SecurityReply, BrokerError> {
-        match self
-            .inner
-            .control(ControllerRequest::Secure(request))
-            .await?
-        {
-            ControllerReply::Secured(reply) => Ok(reply),
-            other => unreachable!("the reply belongs to the request: {other:?}"),
-        }
+        self.inner
+            .control(|controller| controller.secure(request))
+            .await
     }
 }
 
-/// Asks the controller, for no longer than `wait_max`. What it has begun it finishes all the same.
-async fn ask(
-    broker: &Rc<Inner>,
-    request: ControllerRequest,
+/// Waits for the controller for no longer than `wait_max`. What it has begun it finishes all the same.
+async fn within<T>(
     wait_max: Duration,
-) -> Result<ControllerReply, BrokerError> {
-    timeout(wait_max, broker.control(request))
+    asked: impl Future<Output = Result<T, BrokerError>>,
+) -> Result<T, BrokerError> {
+    timeout(wait_max, asked)
         .await
         .unwrap_or(Err(BrokerError::RequestTimedOut))
+}
+
+/// The outcomes of a request that has failed as a whole.
+fn all_failed<K, T>(keys: BTreeSet<K>, error: BrokerError) -> Vec<(K, Result<T, BrokerError>)> {
+    keys.into_iter()
+        .map(|key| (key, Err(error.clone())))
+        .collect()
 }
 
 pub(crate) async fn create_topics(
@@ -57,23 +58,10 @@ pub(crate) async fn create_topics(
     wait_max: Duration,
 ) -> Vec<CreateTopicOutcome> {
     let names: BTreeSet<String> = topics.iter().map(|topic| topic.name.clone()).collect();
-    match ask(
-        broker,
-        ControllerRequest::CreateTopics {
-            topics,
-            validate_only,
-        },
-        wait_max,
-    )
-    .await
-    {
-        Ok(ControllerReply::TopicsCreated(outcomes)) => outcomes,
-        Ok(other) => unreachable!("the reply belongs to the request: {other:?}"),
-        Err(error) => names
-            .into_iter()
-            .map(|name| (name, Err(error.clone())))
-            .collect(),
-    }
+    let decide =
+        move |it: &mut Controller| it.create_topics(&topics, validate_only, &mut fresh_topic_id);
+    let outcomes = within(wait_max, broker.control(decide)).await;
+    outcomes.unwrap_or_else(|error| all_failed(names, error))
 }
 
 /// How long Metadata waits for topics that it creates.
@@ -140,14 +128,14 @@ impl Broker {
     ) -> Vec<DeletedTopic> {
         let broker = &self.inner;
         let asked: BTreeSet<TopicKey> = keys.iter().cloned().collect();
-        match ask(broker, ControllerRequest::DeleteTopics { keys }, wait_max).await {
-            Ok(ControllerReply::TopicsDeleted(outcomes)) => outcomes,
-            Ok(other) => unreachable!("the reply belongs to the request: {other:?}"),
-            Err(error) => asked
+        let decide = move |it: &mut Controller| it.delete_topics(&keys);
+        let outcomes = within(wait_max, broker.control(decide)).await;
+        outcomes.unwrap_or_else(|error| {
+            all_failed(asked, error)
                 .into_iter()
-                .map(|key| not_deleted(key, error.clone()))
-                .collect(),
-        }
+                .map(not_deleted)
+                .collect()
+        })
     }
 
     /// Adds partitions. A name that the request has twice gets one outcome.
@@ -159,23 +147,9 @@ impl Broker {
     ) -> Vec<(String, Result<(), BrokerError>)> {
         let broker = &self.inner;
         let names: BTreeSet<String> = topics.iter().map(|topic| topic.name.clone()).collect();
-        match ask(
-            broker,
-            ControllerRequest::CreatePartitions {
-                topics,
-                validate_only,
-            },
-            wait_max,
-        )
-        .await
-        {
-            Ok(ControllerReply::PartitionsCreated(outcomes)) => outcomes,
-            Ok(other) => unreachable!("the reply belongs to the request: {other:?}"),
-            Err(error) => names
-                .into_iter()
-                .map(|name| (name, Err(error.clone())))
-                .collect(),
-        }
+        let decide = move |it: &mut Controller| it.create_partitions(&topics, validate_only);
+        let outcomes = within(wait_max, broker.control(decide)).await;
+        outcomes.unwrap_or_else(|error| all_failed(names, error))
     }
 
     /// Replaces overrides. A resource that the request has twice gets one outcome.
@@ -189,11 +163,10 @@ impl Broker {
             .iter()
             .map(|one| one.resource.clone())
             .collect();
-        let request = ControllerRequest::AlterConfigs {
-            replacements,
-            validate_only,
-        };
-        configs_altered(broker.control(request).await, resources)
+        let outcomes = broker.control(move |it| it.alter_configs(&replacements, validate_only));
+        outcomes
+            .await
+            .unwrap_or_else(|error| all_failed(resources, error))
     }
 
     /// Lists configurations; one outcome for each query, in order.
@@ -217,7 +190,7 @@ impl Broker {
     }
 }
 
-fn not_deleted(key: TopicKey, error: BrokerError) -> DeletedTopic {
+fn not_deleted((key, result): (TopicKey, Result<(), BrokerError>)) -> DeletedTopic {
     let (name, id) = match &key {
         TopicKey::Name(name) => (Some(name.clone()), None),
         TopicKey::Id(id) => (None, Some(*id)),
@@ -226,7 +199,7 @@ fn not_deleted(key: TopicKey, error: BrokerError) -> DeletedTopic {
         key,
         name,
         id,
-        result: Err(error),
+        result,
     }
 }
 
@@ -245,26 +218,10 @@ pub(crate) async fn incremental_alter_configs(
         }
     }
     let resources = others.iter().map(|one| one.resource.clone()).collect();
-    let request = ControllerRequest::IncrementalAlterConfigs {
-        changes: others,
-        validate_only,
-    };
-    outcomes.extend(configs_altered(broker.control(request).await, resources));
+    let altered = broker.control(move |it| it.incremental_alter_configs(&others, validate_only));
+    let altered = altered.await;
+    outcomes.extend(altered.unwrap_or_else(|error| all_failed(resources, error)));
     outcomes
-}
-
-fn configs_altered(
-    reply: Result<ControllerReply, BrokerError>,
-    resources: BTreeSet<ConfigResource>,
-) -> Vec<ConfigOutcome> {
-    match reply {
-        Ok(ControllerReply::ConfigsAltered(outcomes)) => outcomes,
-        Ok(other) => unreachable!("the reply belongs to the request: {other:?}"),
-        Err(error) => resources
-            .into_iter()
-            .map(|resource| (resource, Err(error.clone())))
-            .collect(),
-    }
 }
 
 /// What one resource has.

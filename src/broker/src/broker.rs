@@ -6,8 +6,8 @@ use crate::fetch::{FetchOutcome, FetchRequest, Fetches, HeldReply, ReplyMemory};
 use crate::group::{self, GroupAnswer};
 use crate::messages::{ShardReply, ShardRequest};
 use crate::metadata::{
-    Controller, ControllerReply, ControllerRequest, ControllerService, CreateTopic,
-    CreateTopicOutcome, MetadataImage, MetadataState, Topic, TopicTarget,
+    Controller, ControllerService, CreateTopic, CreateTopicOutcome, MetadataImage, MetadataState,
+    Topic, TopicTarget,
 };
 use crate::nodes::Nodes;
 use crate::partition::PartitionFigures;
@@ -379,22 +379,6 @@ impl Inner {
         let partitions = self.partitions.borrow();
         for partition in tps.iter().filter_map(|tp| partitions.find(*tp).ok()) {
             partition.unwatch(set);
-        }
-    }
-
-    /// Asks the controller, on whichever shard it is.
-    pub(crate) async fn control(
-        &self,
-        request: ControllerRequest,
-    ) -> Result<ControllerReply, BrokerError> {
-        let message = ShardRequest::Control(Box::new(request));
-        let _turn = self.changes.acquire(1).await;
-        match self.call(ShardId(0), message).await {
-            Ok(ShardReply::Controlled(reply)) => match *reply {
-                ControllerReply::Failed(error) => Err(error),
-                reply => Ok(reply),
-            },
-            _ => Err(BrokerError::ShuttingDown),
         }
     }
 }

@@ -46,7 +46,7 @@ pub enum ShardRequest {
     /// Make the partitions of a shadow that is being promoted ready for producers.
     HandOver(Uuid),
     /// Of shard 0 only: decide over metadata.
-    Control(Box<ControllerRequest>),
+    Control(ControllerRequest),
     /// Of shard 0 only, by it: here is the metadata of now.
     Publish(Arc<Publication>),
 }

@@ -15,13 +15,15 @@ pub use follower::Back;
 
 use crate::BrokerError;
 use crate::config::TopicConfig;
+use crate::fetch::Bulletin;
 use crate::metadata::Topic;
 use crate::producer_state::{ProducerStates, TransactionEnd};
 use bytes::Bytes;
-use std::cell::{Cell, Ref, RefCell, RefMut};
+use std::cell::{Cell, OnceCell, Ref, RefCell, RefMut};
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use tailwater_record::BatchHeader;
 use tailwater_shards::planted::{self, Planted};
 use tailwater_shards::{Marker, wall_clock_ms};
@@ -163,6 +165,8 @@ pub(crate) struct Partition {
     in_flight: RefCell<VecDeque<(i64, usize)>>,
     producers: RefCell<ProducerStates>,
     watchers: RefCell<Vec<Watcher>>,
+    /// From when another shard first watched. It has a notice only while a reader holds it.
+    bulletin: OnceCell<Arc<Bulletin>>,
     /// The number of watchers at which dead ones are looked for again.
     sweep_at: Cell<usize>,
     service: Cell<Service>,
@@ -195,6 +199,7 @@ impl Partition {
             in_flight: RefCell::default(),
             producers: RefCell::new(producers),
             watchers: RefCell::default(),
+            bulletin: OnceCell::new(),
             sweep_at: Cell::new(WATCHERS_SWEEP_MIN),
             service: Cell::new(Service::Open),
         });
@@ -360,12 +365,13 @@ impl Partition {
 
     /// What went through it.
     pub(crate) fn figures(&self) -> PartitionFigures {
+        let posted = |bulletin: &Arc<Bulletin>| bulletin.read_bytes.load(Ordering::Relaxed);
         PartitionFigures {
             name: self.name(),
             end: self.log.appended_end().0,
             size: self.log.bytes(),
             appended: self.bytes.0.get(),
-            read: self.bytes.1.get(),
+            read: self.bytes.1.get() + self.bulletin.get().map_or(0, posted),
         }
     }
 
@@ -375,6 +381,7 @@ impl Partition {
         self.log.configure(log_config(&topic));
         self.write_caching.set(is_write_cached(&topic));
         self.topic.replace(topic);
+        self.take_notice_down();
         self.learn_epoch();
         self.advance();
     }
@@ -391,6 +398,18 @@ impl Partition {
                 .set((watchers.len() * 2).max(WATCHERS_SWEEP_MIN));
         }
         watchers.push(Watcher { set, marker });
+    }
+
+    /// For a watcher on another shard. Its first notice comes with the next change.
+    pub(crate) fn bulletin(&self) -> Arc<Bulletin> {
+        Arc::clone(self.bulletin.get_or_init(Arc::default))
+    }
+
+    /// Readers on other shards ask here until the high watermark moves.
+    pub(crate) fn take_notice_down(&self) {
+        if let Some(bulletin) = self.bulletin.get() {
+            bulletin.take_down();
+        }
     }
 
     /// Removes what that set watches.
@@ -412,6 +431,7 @@ impl Partition {
 
     fn end_service(&self, service: Service) {
         self.service.set(service);
+        self.take_notice_down();
         for watcher in self.watchers.take() {
             watcher.marker.mark_urgent();
         }
@@ -423,6 +443,7 @@ impl Partition {
             return;
         }
         if self.log.health().is_err() {
+            self.take_notice_down();
             self.mark_all(|marker| marker.mark_urgent());
             return;
         }
@@ -430,7 +451,8 @@ impl Partition {
         let seen = visible(twisted(self.ends()), self.write_caching())
             .0
             .max(log_start);
-        let moved = seen > self.high_watermark.get().0;
+        let before = self.high_watermark.get().0;
+        let moved = seen > before;
         let trimmed = log_start != self.log_start_seen.replace(log_start);
         if moved {
             self.high_watermark.set(HighWatermark(seen));
@@ -442,6 +464,14 @@ impl Partition {
         let bytes = self.take_visible(self.high_watermark.get());
         let moved = planted::twist(Planted::FetchNotWoken, moved, |_| false);
         if moved || trimmed {
+            match self
+                .bulletin
+                .get()
+                .filter(|held| Arc::strong_count(held) > 1)
+            {
+                Some(bulletin) => bulletin.post(self, before, bytes),
+                None => self.take_notice_down(),
+            }
             self.mark_all(|marker| marker.mark(bytes));
         }
     }

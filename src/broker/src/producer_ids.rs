@@ -6,11 +6,9 @@
 
 use crate::BrokerError;
 use crate::broker::Inner;
-use crate::messages::{ShardReply, ShardRequest};
-use crate::metadata::{ControllerReply, ControllerRequest, PRODUCER_ID_BLOCK};
+use crate::metadata::PRODUCER_ID_BLOCK;
 use std::cell::Cell;
 use std::rc::Rc;
-use tailwater_shards::ShardId;
 use tailwater_shards::sync::Semaphore;
 
 /// What a shard has of its block.
@@ -51,15 +49,9 @@ pub(crate) async fn fresh_producer_id(broker: &Rc<Inner>) -> Result<i64, BrokerE
         if ids.next.get() < ids.end.get() {
             continue;
         }
-        let message = ShardRequest::Control(Box::new(ControllerRequest::ProducerIds));
-        let Ok(ShardReply::Controlled(reply)) = broker.call(ShardId(0), message).await else {
-            return Err(BrokerError::ShuttingDown);
-        };
-        let first = match *reply {
-            ControllerReply::ProducerIds(first) => first?,
-            ControllerReply::Failed(error) => return Err(error),
-            other => unreachable!("the reply belongs to the request: {other:?}"),
-        };
+        let first = broker
+            .control_now(|controller| controller.grant_producer_ids())
+            .await??;
         ids.next.set(first);
         ids.end.set(first + PRODUCER_ID_BLOCK);
     }

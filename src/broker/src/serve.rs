@@ -110,7 +110,7 @@ fn answer_later(broker: Rc<Inner>, request: ShardRequest) -> Answer<ShardReply> 
                 ShardReply::HandedOver(Box::pin(hand_over(&broker, id)).await)
             }
             ShardRequest::Control(request) => {
-                ShardReply::Controlled(Box::new(control(broker, *request).await))
+                ShardReply::Controlled(Box::new(control(broker, request).await))
             }
             ShardRequest::Publish(publication) => {
                 broker.take_over(publication).await;

@@ -12,7 +12,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
-use tailwater_shards::{Instant, Sleep, sleep_until};
+use tailwater_shards::{Instant, Sleep, poll_began, sleep_until};
 use tailwater_storage::{CommitTimes, Reached, Ticket};
 
 /// What an answer promises.
@@ -128,7 +128,8 @@ impl Future for Until {
         if let Poll::Ready(ended) = self.poll_commits(cx) {
             return Poll::Ready(ended);
         }
-        let Some(due) = self.due else {
+        let is_near = |due: &Instant| *due <= poll_began() + 2 * Reached::REMINDER;
+        let Some(due) = self.due.filter(is_near) else {
             return Poll::Pending;
         };
         let timer = self.timer.get_or_insert_with(|| sleep_until(due));

@@ -11,7 +11,7 @@ pub(crate) const READ_STEP_BYTES: usize = 16 * 1024;
 
 /// Bytes that a connection may read ahead without a charge: with what replies may have
 /// ([`REPLY_UNCHARGED_BYTES`]) and a frame that is not all there ([`SMALL_FRAME_BYTES_MAX`]) all that a
-/// connection holds which no budget counts.
+/// connection holds which no budget counts, but for 2 KiB each way in the engine.
 pub(crate) const READ_STEP_UNCHARGED_BYTES: usize = 4 * 1024;
 
 /// The first step of a frame's buffer. A frame that announces more gets the rest in steps of

@@ -88,12 +88,13 @@ impl Session {
         self.explains.get()
     }
 
-    /// The client's name for itself as a request says it, but not in the request's memory.
-    fn client_id(&self, said: Option<&str>) -> Option<Arc<str>> {
+    /// The client's name for itself as a request says it, but not in the request's memory. Invalid UTF-8 is
+    /// replaced as Java does it.
+    fn client_id(&self, said: Option<&[u8]>) -> Option<Arc<str>> {
         let mut last = self.client_id.borrow_mut();
-        if last.as_deref() != said {
-            *last = said.map(Arc::from);
-            let explains = said.is_some_and(|said| said.starts_with(EXPLAINED_CLIENT));
+        if last.as_deref().map(str::as_bytes) != said {
+            *last = said.map(|said| String::from_utf8_lossy(said).into());
+            let explains = said.is_some_and(|said| said.starts_with(EXPLAINED_CLIENT.as_bytes()));
             self.explains.set(explains);
             self.control.calls_itself(last.clone().unwrap_or_default());
         }
@@ -167,7 +168,7 @@ impl Service for Router {
         } else {
             let read = RequestFrame::decode(&frame.bytes)?;
             session.login.admit(read.header.api)?;
-            let client_id = session.client_id(read.client_id.as_deref());
+            let client_id = session.client_id(read.client_id);
             (
                 read.header,
                 client_id,

@@ -125,9 +125,11 @@ struct Way {
 impl Way {
     /// In that stage until then, if it was passed at all.
     fn until(&mut self, stage: Stage, stamp: u64) {
-        if stamp > 0 {
-            self.times.add(stage, stamp.saturating_sub(self.at));
-            self.at = self.at.max(stamp);
+        if stamp > self.at {
+            self.times.add(stage, stamp - self.at);
+            self.at = stamp;
+        } else if stamp > 0 {
+            self.times.add(stage, 0);
         }
     }
 

@@ -1,7 +1,5 @@
 //! The header before each request and each answer.
 
-use std::borrow::Cow;
-
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::api::ApiKey;
@@ -24,8 +22,8 @@ pub struct RequestHeader {
 pub struct RequestFrame<'a> {
     /// What the answer needs.
     pub header: RequestHeader,
-    /// The client's name for itself. Invalid UTF-8 is replaced as Java does it.
-    pub client_id: Option<Cow<'a, str>>,
+    /// The client's name for itself, as it came: it may be no UTF-8.
+    pub client_id: Option<&'a [u8]>,
     /// The body: a slice of the frame.
     pub body: Bytes,
 }
@@ -45,7 +43,7 @@ impl<'a> RequestFrame<'a> {
             return Err(WireError::UnsupportedVersion { api, version });
         }
         // Of a 16-bit length in every version of the header.
-        let client_id = reader.nullable_str(Lengths::Fixed)?;
+        let client_id = reader.nullable_str_bytes(Lengths::Fixed)?;
         if api.is_flexible(version) {
             reader.tagged(|_, _| Ok(false))?;
         }
@@ -115,17 +113,17 @@ mod tests {
                         correlation_id: -5
                     }
                 );
-                assert_eq!(frame.client_id.as_deref(), client_id.as_deref());
+                assert_eq!(frame.client_id, client_id.as_deref().map(str::as_bytes));
                 assert_eq!(frame.body, "body");
             }
         }
     }
 
     #[test]
-    fn a_client_id_that_is_not_utf8_is_repaired_and_one_of_negative_length_is_null() {
+    fn a_client_id_that_is_not_utf8_passes_and_one_of_negative_length_is_null() {
         let whole = frame(18, 0, b"\0\x02\xff\xfe");
         let decoded = RequestFrame::decode(&whole).unwrap();
-        assert_eq!(decoded.client_id.as_deref(), Some("\u{fffd}\u{fffd}"));
+        assert_eq!(decoded.client_id, Some(&b"\xff\xfe"[..]));
         let whole = frame(18, 0, b"\xff\xfb");
         let decoded = RequestFrame::decode(&whole).unwrap();
         assert_eq!(decoded.client_id, None);

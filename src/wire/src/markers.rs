@@ -5,7 +5,7 @@ use bytes::Bytes;
 use crate::error::WireError;
 use crate::header::RequestHeader;
 use crate::messages::WriteTxnMarkersResponse;
-use crate::primitives::{Lengths, Reader, sliced};
+use crate::primitives::{Lengths, Reader};
 use crate::response::{self, Encoded};
 use crate::skim;
 use kafka_protocol::protocol::StrBytes;
@@ -53,7 +53,7 @@ pub(crate) fn write_txn_markers(
         let commits = reader.i8()? != 0;
         let mut topics = Vec::new();
         for _ in 0..reader.count(lengths, 1, 0)? {
-            let name = sliced(&body, reader.str(lengths)?);
+            let name = reader.str(lengths, &body)?;
             let mut partitions = Vec::new();
             for _ in 0..reader.count(lengths, 4, 0)? {
                 partitions.push(reader.i32()?);

@@ -12,7 +12,7 @@ use crate::messages::offset_commit_request::{
     OffsetCommitRequestPartition, OffsetCommitRequestTopic,
 };
 use crate::messages::offset_fetch_request::{OffsetFetchRequestGroup, OffsetFetchRequestTopics};
-use crate::primitives::{Lengths, Reader, sliced};
+use crate::primitives::{Lengths, Reader};
 use crate::request::by_codec;
 use crate::skim::{self, decoded_bytes_max};
 
@@ -39,10 +39,10 @@ pub(crate) fn offset_commit(
     let body = skim::check(header.api, header.version, body)?;
     let mut reader = Reader::new(&body, decoded_bytes_max(body.len()));
     let request = m::OffsetCommitRequest::default()
-        .with_group_id(sliced(&body, reader.str(COMPACT)?).into())
+        .with_group_id(reader.str(COMPACT, &body)?.into())
         .with_generation_id_or_member_epoch(reader.i32()?)
-        .with_member_id(sliced(&body, reader.str(COMPACT)?))
-        .with_group_instance_id(text(&mut reader, &body)?);
+        .with_member_id(reader.str(COMPACT, &body)?)
+        .with_group_instance_id(reader.nullable_str(COMPACT, &body)?);
     let topics = array(&mut reader, TOPIC_BYTES_MIN, |reader| {
         let id: Uuid = reader.uuid()?;
         let partitions = array(reader, COMMIT_PARTITION_BYTES_MIN, |reader| {
@@ -50,7 +50,7 @@ pub(crate) fn offset_commit(
                 .with_partition_index(reader.i32()?)
                 .with_committed_offset(reader.i64()?)
                 .with_committed_leader_epoch(reader.i32()?)
-                .with_committed_metadata(text(reader, &body)?);
+                .with_committed_metadata(reader.nullable_str(COMPACT, &body)?);
             reader.skip_tagged(COMPACT)?;
             Ok(partition)
         })?;
@@ -74,8 +74,8 @@ pub(crate) fn offset_fetch(
     let mut reader = Reader::new(&body, decoded_bytes_max(body.len()));
     let groups = array(&mut reader, FETCH_GROUP_BYTES_MIN, |reader| {
         let group = OffsetFetchRequestGroup::default()
-            .with_group_id(sliced(&body, reader.str(COMPACT)?).into())
-            .with_member_id(text(reader, &body)?)
+            .with_group_id(reader.str(COMPACT, &body)?.into())
+            .with_member_id(reader.nullable_str(COMPACT, &body)?)
             .with_member_epoch(reader.i32()?);
         let topics = array(reader, TOPIC_BYTES_MIN, |reader| {
             let id: Uuid = reader.uuid()?;
@@ -92,11 +92,6 @@ pub(crate) fn offset_fetch(
     Ok(m::OffsetFetchRequest::default()
         .with_groups(groups.unwrap_or_default())
         .with_require_stable(require_stable))
-}
-
-fn text(reader: &mut Reader<'_>, body: &Bytes) -> Result<Option<crate::StrBytes>, WireError> {
-    let text = reader.nullable_str(COMPACT)?;
-    Ok(text.map(|text| sliced(body, text)))
 }
 
 /// An array that may be null: where it may not be, the skim has refused it.

@@ -6,8 +6,6 @@
 //! against what remains, and what the result will take in memory is counted against a limit before
 //! anything is allocated.
 
-use std::borrow::Cow;
-
 use bytes::{BufMut, Bytes, BytesMut};
 use kafka_protocol::protocol::StrBytes;
 use uuid::Uuid;
@@ -244,27 +242,28 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// A string that may be null.
+    /// A string that may be null, as a slice of `frame`, which is what is being read.
     pub(crate) fn nullable_str(
         &mut self,
         lengths: Lengths,
-    ) -> Result<Option<Cow<'a, str>>, WireError> {
+        frame: &Bytes,
+    ) -> Result<Option<StrBytes>, WireError> {
         let Some(bytes) = self.nullable_str_bytes(lengths)? else {
             return Ok(None);
         };
-        if let Ok(text) = str::from_utf8(bytes) {
-            return Ok(Some(Cow::Borrowed(text)));
+        if let Ok(text) = StrBytes::from_utf8(frame.slice_ref(bytes)) {
+            return Ok(Some(text));
         }
-        let text = String::from_utf8_lossy(bytes);
+        let text = String::from_utf8_lossy(bytes).into_owned();
         self.charge(text.len())?;
-        Ok(Some(text))
+        Ok(Some(StrBytes::from_string(text)))
     }
 
-    /// A string.
-    pub(crate) fn str(&mut self, lengths: Lengths) -> Result<Cow<'a, str>, WireError> {
+    /// A string, likewise.
+    pub(crate) fn str(&mut self, lengths: Lengths, frame: &Bytes) -> Result<StrBytes, WireError> {
         let start = self.at();
-        self.nullable_str(lengths)?
-            .ok_or(Problem::UnexpectedNull.at(start))
+        self.nullable_str(lengths, frame)?
+            .ok_or_else(|| Problem::UnexpectedNull.at(start))
     }
 
     /// Bytes that may be null.
@@ -289,7 +288,7 @@ impl<'a> Reader<'a> {
         let Some(count) = self.length(Self::i32, lengths)? else {
             return Ok(None);
         };
-        if count > self.rest.len() / least_bytes {
+        if count.saturating_mul(least_bytes) > self.rest.len() {
             return Err(self.error(Problem::CountTooLarge {
                 count,
                 least_bytes,
@@ -309,7 +308,7 @@ impl<'a> Reader<'a> {
     ) -> Result<usize, WireError> {
         let start = self.at();
         self.nullable_count(lengths, least_bytes, element_bytes)?
-            .ok_or(Problem::UnexpectedNull.at(start))
+            .ok_or_else(|| Problem::UnexpectedNull.at(start))
     }
 
     /// Tagged fields: `known` reads the value of a tag that it knows and says so; whatever it does
@@ -349,16 +348,6 @@ impl<'a> Reader<'a> {
             Lengths::Fixed => Ok(()),
             Lengths::Compact => self.tagged(|_, _| Ok(false)),
         }
-    }
-}
-
-/// The string as a slice of the frame that it was read from.
-pub(crate) fn sliced(frame: &Bytes, text: Cow<'_, str>) -> StrBytes {
-    match text {
-        Cow::Borrowed(text) => {
-            StrBytes::from_utf8(frame.slice_ref(text.as_bytes())).expect("it was read as UTF-8")
-        }
-        Cow::Owned(text) => StrBytes::from_string(text),
     }
 }
 
@@ -432,16 +421,16 @@ impl Write for BytesMut {
 }
 
 /// A topic, by name or by id as the version has it.
-pub(crate) fn topic<'a>(
-    reader: &mut Reader<'a>,
+pub(crate) fn topic(
+    reader: &mut Reader<'_>,
     lengths: Lengths,
     by_id: bool,
-    name: impl FnOnce(Cow<'a, str>) -> StrBytes,
+    frame: &Bytes,
 ) -> Result<TopicRef, WireError> {
     if by_id {
         Ok(TopicRef::Id(reader.uuid()?))
     } else {
-        Ok(TopicRef::Name(name(reader.str(lengths)?)))
+        Ok(TopicRef::Name(reader.str(lengths, frame)?))
     }
 }
 

@@ -9,6 +9,7 @@
 
 mod disk;
 pub(super) mod epoll;
+mod provided;
 pub(super) mod uring;
 
 use std::time::Duration;
@@ -49,7 +50,7 @@ impl Kernel {
 
     /// Nobody waits any more. What comes when a peer wants is ended, anything else let happen.
     pub(super) fn give_up(&self, number: u64, work: &Work) {
-        if !work.is_of_a_file() {
+        if matches!(work, Work::Wait { .. } | Work::Watch { .. }) {
             dispatch!(self, kernel => kernel.cancel(number, work));
         }
     }
@@ -57,6 +58,19 @@ impl Kernel {
     /// Whether a [`Work::WriteAndSync`] may be begun.
     pub(super) fn writes_and_syncs_at_once(&self) -> bool {
         matches!(self, Kernel::Epoll(_))
+    }
+
+    /// The ring, if sockets and bells may go through it.
+    pub(super) fn ring(&self) -> Option<&Ring> {
+        match self {
+            Kernel::Uring(ring) if ring.has_buffers() => Some(ring),
+            _ => None,
+        }
+    }
+
+    /// Sends and bells that wait for the next enter.
+    pub(super) fn sends(&self) -> usize {
+        self.ring().map_or(0, Ring::sends)
     }
 
     /// Whether this always runs on another thread. Any other file operation may, if it would block.

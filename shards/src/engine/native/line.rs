@@ -110,6 +110,11 @@ impl<T> Line<T> {
         Some((next.user, task.expect("who stands in line has a task")))
     }
 
+    /// Another task of the user that is being served.
+    pub(super) fn pop_of(&mut self, user: usize) -> Option<T> {
+        self.parties[user].ready.pop_front()
+    }
+
     /// The poll for that user took so long. What it costs is bounded by what all others have before the
     /// next one: [`OWED_NANOS_MAX`], and a short poll each.
     pub(super) fn charge(&mut self, user: usize, took: Nanos) {

@@ -1,8 +1,12 @@
-//! TCP sockets. What is there is taken, and what there is room for is sent, by a system call that
-//! does not wait; the kernel is asked to say when there is something, or room, again.
+//! TCP sockets. With a ring, small messages go through it, many in one enter. All other bytes move by system
+//! calls that do not wait, and the kernel is asked to say when there are some, or room, again.
 //!
-//! So nothing of a caller's is ever in the kernel's hands, and whatever is dropped loses nothing: a
-//! connection that comes while an accept is given up stays in the listener's backlog.
+//! The kernel never holds a caller's memory, so a future that is dropped loses nothing.
+//!
+//! Invariants: a receive begins only when a read has found nothing, so a connection that does not read leaves its
+//! bytes in the socket; a send has ended before further bytes are sent.
+
+mod in_ring;
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -21,12 +25,15 @@ use super::work::Work;
 use crate::context;
 use crate::engine::EngineHandle;
 use crate::engine::sockets::{self, Descriptor};
+use crate::net::SMALL_BYTES_MAX;
+pub(super) use in_ring::InRing;
 
 const READABLE: u32 = libc::POLLIN as u32;
 const WRITABLE: u32 = libc::POLLOUT as u32;
 const LAST_BYTE: u32 = libc::POLLRDHUP as u32;
 
 /// A socket, and what is asked of the kernel about it.
+#[derive(Clone)]
 struct Socket {
     fd: Rc<OwnedFd>,
     operations: Rc<Operations>,
@@ -73,8 +80,21 @@ impl Wait {
         Poll::Ready(result)
     }
 
-    fn is_on(&self) -> bool {
-        self.operation.borrow().is_some()
+    fn poll_send(
+        &self,
+        socket: &Socket,
+        cx: &mut Context<'_>,
+        bufs: &[Bytes],
+    ) -> Poll<io::Result<usize>> {
+        if self.operation.borrow().is_some() {
+            ready!(self.poll(socket, cx))?;
+        }
+        loop {
+            match Descriptor(socket.fd.as_fd()).send(bufs) {
+                Err(Errno::AGAIN) => ready!(self.poll(socket, cx))?,
+                sent => return Poll::Ready(Ok(sent?)),
+            }
+        }
     }
 }
 
@@ -84,28 +104,47 @@ const HAS_ROOM: i32 = (libc::POLLOUT | libc::POLLHUP | libc::POLLERR) as i32;
 /// The peer has sent its last byte, or the connection is gone.
 const ENDED: i32 = (libc::POLLRDHUP | libc::POLLHUP | libc::POLLERR) as i32;
 
-/// What says that a stream has something to read: asked for once, it says so each time that something
-/// comes. What had been read by then is told all the same, and a read finds nothing.
+/// What a stream knows of the bytes that have come.
 #[derive(Default)]
 struct Arrivals {
-    operation: RefCell<Option<Operation>>,
-    /// It has told that nothing more comes, maybe together with the last bytes: it says so once, so
-    /// the socket has to be asked from then on.
-    has_ended: Cell<bool>,
+    /// Without a ring. It may tell of bytes that have been read already.
+    watch: Option<Operation>,
+    /// Taken from the socket, and not read yet.
+    received: Vec<u8>,
+    /// The socket had no more when it was asked last.
+    is_drained: bool,
+    /// A watch tells only once that nothing more comes: the socket has to be asked from then on.
+    has_ended: bool,
 }
 
 impl Arrivals {
-    /// Ready when something may have come since the last time.
-    fn poll(&self, socket: &Socket, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut operation = self.operation.borrow_mut();
-        let watching = operation.get_or_insert_with(|| socket.watch(READABLE | LAST_BYTE));
-        match ready!(watching.poll_told(cx)) {
-            Told::Events(events) => self.has_ended.set(events & ENDED != 0),
+    /// Ready when there may be something to read.
+    #[inline]
+    fn poll(&mut self, stream: &Stream, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if !self.is_drained || !self.received.is_empty() {
+            return Poll::Ready(Ok(()));
+        }
+        let Some(in_ring) = &stream.in_ring else {
+            return self.poll_watch(&stream.socket, cx);
+        };
+        self.received = ready!(in_ring.poll_receive(cx))?;
+        self.is_drained = (1..SMALL_BYTES_MAX).contains(&self.received.len());
+        Poll::Ready(Ok(()))
+    }
+
+    #[inline(never)]
+    fn poll_watch(&mut self, socket: &Socket, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let watch = self
+            .watch
+            .get_or_insert_with(|| socket.watch(READABLE | LAST_BYTE));
+        match ready!(watch.poll_told(cx)) {
+            Told::Events(events) => self.has_ended = events & ENDED != 0,
             Told::End(result, _work) => {
-                *operation = None;
+                self.watch = None;
                 answer(result)?;
             }
         }
+        self.is_drained = false;
         Poll::Ready(Ok(()))
     }
 }
@@ -156,27 +195,30 @@ impl Accepted {
             EngineHandle::Native(shard) => Rc::clone(&shard.inner.operations),
             _ => unreachable!("the shards of a process have one engine"),
         });
-        Stream::new(self.socket, operations)
+        let fd = Rc::new(self.socket);
+        Stream::new(Socket { fd, operations })
     }
 }
 
 pub(crate) struct Stream {
     socket: Socket,
-    arrivals: Arrivals,
+    arrivals: RefCell<Arrivals>,
     writes: Wait,
-    /// The last read took all there was: the next waits until more is told.
-    is_drained: Cell<bool>,
+    in_ring: Option<Rc<InRing>>,
+    /// The last write was large: the socket may well be full.
+    was_large: Cell<bool>,
 }
 
 impl Stream {
-    fn new(socket: OwnedFd, operations: Rc<Operations>) -> io::Result<Stream> {
-        sockopt::set_tcp_nodelay(&socket, true)?;
-        let fd = Rc::new(socket);
+    fn new(socket: Socket) -> io::Result<Stream> {
+        sockopt::set_tcp_nodelay(&socket.fd, true)?;
         Ok(Stream {
-            socket: Socket { fd, operations },
-            arrivals: Arrivals::default(),
+            in_ring: InRing::of(&socket),
+            socket,
+            arrivals: RefCell::default(),
             writes: Wait::default(),
-            is_drained: Cell::new(false),
+
+            was_large: Cell::new(false),
         })
     }
 
@@ -191,13 +233,15 @@ impl Stream {
         let socket = Socket { fd, operations };
         socket.until(WRITABLE).await?;
         sockopt::socket_error(&socket.fd)??;
-        sockopt::set_tcp_nodelay(&socket.fd, true)?;
-        Ok(Stream {
-            socket,
-            arrivals: Arrivals::default(),
-            writes: Wait::default(),
-            is_drained: Cell::new(false),
-        })
+        Stream::new(socket)
+    }
+
+    pub(crate) fn poll_received(&self, cx: &mut Context<'_>) -> Poll<io::Result<Option<Vec<u8>>>> {
+        let mut arrivals = self.arrivals.borrow_mut();
+        ready!(arrivals.poll(self, cx))?;
+        Poll::Ready(Ok(arrivals
+            .is_drained
+            .then(|| std::mem::take(&mut arrivals.received))))
     }
 
     pub(crate) fn poll_read(
@@ -208,21 +252,34 @@ impl Stream {
         if buf.is_empty() {
             return Poll::Ready(Ok(0));
         }
+        let arrivals = &mut *self.arrivals.borrow_mut();
         loop {
-            if self.is_drained.get() {
-                ready!(self.arrivals.poll(&self.socket, cx))?;
-                self.is_drained.set(false);
+            ready!(arrivals.poll(self, cx))?;
+            let taken = arrivals.received.len().min(buf.len());
+            let (front, rest) = buf.split_at_mut(taken);
+            front.copy_from_slice(&arrivals.received[..taken]);
+            arrivals.received = arrivals.received[taken..].to_vec();
+            if rest.is_empty() || arrivals.is_drained {
+                return Poll::Ready(Ok(taken));
             }
-            match rustix::net::recv(&self.socket.fd, &mut *buf, RecvFlags::DONTWAIT) {
+            match rustix::net::recv(&self.socket.fd, &mut *rest, RecvFlags::DONTWAIT) {
                 Ok((count, _)) => {
-                    let may_end = self.arrivals.has_ended.get();
-                    self.is_drained.set(count < buf.len() && !may_end);
-                    return Poll::Ready(Ok(count));
+                    arrivals.is_drained = count < rest.len() && !arrivals.has_ended;
+                    return Poll::Ready(Ok(taken + count));
                 }
+                // A broken connection says so again, or reads as ended.
+                Err(_) if taken > 0 => return Poll::Ready(Ok(taken)),
                 Err(Errno::INTR) => {}
-                Err(Errno::AGAIN) => self.is_drained.set(true),
+                Err(Errno::AGAIN) => arrivals.is_drained = true,
                 Err(errno) => return Poll::Ready(Err(errno.into())),
             }
+        }
+    }
+
+    pub(crate) fn poll_flush(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match &self.in_ring {
+            Some(in_ring) => in_ring.poll_flush(cx),
+            None => Poll::Ready(Ok(())),
         }
     }
 
@@ -231,15 +288,17 @@ impl Stream {
         cx: &mut Context<'_>,
         bufs: &[Bytes],
     ) -> Poll<io::Result<usize>> {
-        loop {
-            if self.writes.is_on() {
-                ready!(self.writes.poll(&self.socket, cx))?;
-            }
-            match self.descriptor().send(bufs) {
-                Err(Errno::AGAIN) => ready!(self.writes.poll(&self.socket, cx))?,
-                sent => return Poll::Ready(Ok(sent?)),
+        if let Some(in_ring) = &self.in_ring {
+            ready!(in_ring.poll_flush(cx))?;
+            let count = bufs.iter().map(Bytes::len).sum();
+            let may_be_full = self.was_large.replace(count > SMALL_BYTES_MAX)
+                || self.writes.operation.borrow().is_some();
+            if !may_be_full && (1..=SMALL_BYTES_MAX).contains(&count) {
+                in_ring.send(bufs, count);
+                return Poll::Ready(Ok(count));
             }
         }
+        self.writes.poll_send(&self.socket, cx, bufs)
     }
 
     pub(crate) fn descriptor(&self) -> Descriptor<'_> {
@@ -247,6 +306,9 @@ impl Stream {
     }
 
     pub(crate) fn shutdown(&self) -> io::Result<()> {
+        if let Some(in_ring) = &self.in_ring {
+            in_ring.hurry();
+        }
         Ok(rustix::net::shutdown(&self.socket.fd, Shutdown::Both)?)
     }
 }

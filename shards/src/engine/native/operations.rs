@@ -22,7 +22,6 @@ use slab::Slab;
 
 use super::kernel::{Completion, Kernel};
 use super::work::Work;
-use crate::engine::host;
 
 /// A read or write that takes longer than any device does when it is not busy: the kernel may have
 /// given it to a worker.
@@ -33,17 +32,14 @@ const SILENT_NANOS: u64 = 300_000;
 struct FilesUnderWay {
     all: Cell<usize>,
     for_workers: Cell<usize>,
-    /// When the last one ended, or the first one began.
-    moved_nanos: Cell<u64>,
+    /// When it was first asked about since the last one ended.
+    moved_nanos: Cell<Option<u64>>,
 }
 
 impl FilesUnderWay {
     fn begins(&self, work: &Work, kernel: &Kernel) {
         if !work.is_of_a_file() {
             return;
-        }
-        if self.all.get() == 0 {
-            self.moved_nanos.set(host::now_nanos());
         }
         self.all.set(self.all.get() + 1);
         let by_worker = usize::from(kernel.leaves_to_a_worker(work));
@@ -54,24 +50,25 @@ impl FilesUnderWay {
         if !work.is_of_a_file() {
             return;
         }
-        self.moved_nanos.set(host::now_nanos());
+        self.moved_nanos.set(None);
         self.all.set(self.all.get() - 1);
         let by_worker = usize::from(kernel.leaves_to_a_worker(work));
         self.for_workers.set(self.for_workers.get() - by_worker);
     }
 
     fn need_a_worker(&self, now_nanos: u64) -> bool {
-        self.for_workers.get() > 0
-            || self.all.get() > 0 && now_nanos > self.moved_nanos.get() + SILENT_NANOS
+        if self.all.get() == 0 {
+            return false;
+        }
+        let moved = self.moved_nanos.get().unwrap_or(now_nanos);
+        self.moved_nanos.set(Some(moved));
+        self.for_workers.get() > 0 || now_nanos > moved + SILENT_NANOS
     }
 }
 
 enum Standing {
-    /// The kernel has it; who is woken, once somebody has asked.
-    Waits(Option<Waker>),
-    /// As `Waits`, of one that tells again and again until it ends; and all that it has told
-    /// and nobody has taken yet, its results as bits.
-    Watches(Option<Waker>, i32),
+    /// The kernel has it: who is woken, and the events that a watch has told and nobody has taken.
+    Waits(Option<Waker>, i32),
     /// The kernel has it, and its future is gone.
     Abandoned,
     /// Nobody has taken the result yet.
@@ -113,6 +110,7 @@ impl Operations {
     /// Whether the kernel has none, and all results have been taken.
     pub(super) fn are_over(&self) -> bool {
         self.entries.borrow().is_empty()
+            && !self.kernel.ring().is_some_and(|ring| ring.holds_sockets())
     }
 
     /// Those that the kernel has, or whose results nobody has taken.
@@ -130,12 +128,9 @@ impl Operations {
     pub(super) fn begin(self: &Rc<Self>, work: Work) -> Operation {
         self.files.begins(&work, &self.kernel);
         let generation = self.next_generation.get();
-        // The two highest numbers stand for no entry.
-        self.next_generation.set((generation + 1) % (u32::MAX - 1));
-        let state = match work.tells_more_than_its_end() {
-            true => Standing::Watches(None, 0),
-            false => Standing::Waits(None),
-        };
+        // Numbers with the highest bit are the ring's own.
+        self.next_generation.set((generation + 1) & (u32::MAX >> 1));
+        let state = Standing::Waits(None, 0);
         let mut entries = self.entries.borrow_mut();
         let index = entries.insert(Entry {
             generation,
@@ -173,12 +168,12 @@ impl Operations {
         let entry = entry.filter(|entry| is(entry, number));
         let entry = entry.expect("an operation that goes on has its entry");
         let waker = match &mut entry.state {
-            Standing::Watches(waker, told) => {
+            Standing::Waits(waker, told) => {
                 *told |= result;
                 waker.take()
             }
             Standing::Abandoned => None,
-            Standing::Waits(_) | Standing::Done(_) => unreachable!("it tells once"),
+            Standing::Done(_) => unreachable!("it has ended"),
         };
         drop(entries);
         if let Some(waker) = waker {
@@ -193,7 +188,7 @@ impl Operations {
         let entry = entry.expect("an operation is completed once");
         self.files.ends(&entry.work, &self.kernel);
         match std::mem::replace(&mut entry.state, Standing::Done(result)) {
-            Standing::Waits(waker) | Standing::Watches(waker, _) => {
+            Standing::Waits(waker, _) => {
                 drop(entries);
                 if let Some(waker) = waker {
                     waker.wake();
@@ -234,53 +229,36 @@ pub(super) enum Told {
 }
 
 impl Operation {
-    /// The kernel's answer, and what the operation used.
-    pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<(i32, Work)> {
+    /// Ready when the operation has told something since this was last ready.
+    #[inline]
+    pub(super) fn poll_told(&mut self, cx: &mut Context<'_>) -> Poll<Told> {
         assert!(!self.is_taken, "polled after its end");
         let index = index_of(self.number);
         let mut entries = self.operations.entries.borrow_mut();
-        let entry = &mut entries[index];
-        match &mut entry.state {
-            Standing::Done(result) => {
-                let result = *result;
-                let entry = entries.remove(index);
+        match &mut entries[index].state {
+            &mut Standing::Done(result) => {
                 self.is_taken = true;
-                Poll::Ready((result, entry.work))
+                Poll::Ready(Told::End(result, entries.remove(index).work))
             }
-            Standing::Waits(Some(waker)) if waker.will_wake(cx.waker()) => Poll::Pending,
-            Standing::Waits(waker) => {
+            Standing::Waits(Some(waker), 0) if waker.will_wake(cx.waker()) => Poll::Pending,
+            Standing::Waits(waker, 0) => {
                 let old = waker.replace(cx.waker().clone());
                 drop(entries);
                 drop(old);
                 Poll::Pending
             }
-            Standing::Watches(..) => unreachable!("it tells more than its end"),
+            Standing::Waits(_, told) => Poll::Ready(Told::Events(std::mem::take(told))),
             Standing::Abandoned => unreachable!("its owner is here"),
         }
     }
 
-    /// Ready when the operation has told something since this was last ready.
-    pub(super) fn poll_told(&mut self, cx: &mut Context<'_>) -> Poll<Told> {
-        {
-            let mut entries = self.operations.entries.borrow_mut();
-            if let Standing::Watches(waker, told) = &mut entries[index_of(self.number)].state {
-                let told = std::mem::take(told);
-                if told != 0 {
-                    return Poll::Ready(Told::Events(told));
-                }
-                let is_held = waker
-                    .as_ref()
-                    .is_some_and(|held| held.will_wake(cx.waker()));
-                let old = match is_held {
-                    true => None,
-                    false => waker.replace(cx.waker().clone()),
-                };
-                drop(entries);
-                drop(old);
-                return Poll::Pending;
-            }
-        }
-        self.poll(cx).map(|(result, work)| Told::End(result, work))
+    /// The kernel's answer, and what the operation used.
+    #[inline]
+    pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<(i32, Work)> {
+        self.poll_told(cx).map(|told| match told {
+            Told::End(result, work) => (result, work),
+            Told::Events(_) => unreachable!("only a watch tells more than its end"),
+        })
     }
 
     /// As [`Operation::poll`].
@@ -303,7 +281,7 @@ impl Drop for Operation {
                 drop(entries);
                 entry.work.forget(result);
             }
-            Standing::Waits(waker) | Standing::Watches(waker, _) => {
+            Standing::Waits(waker, _) => {
                 // It completes all the same, one way or the other.
                 self.operations.kernel.give_up(self.number, &entry.work);
                 drop(entries);

@@ -14,10 +14,15 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::Shard;
+use super::queue::Queue;
 use super::queue::Runnable;
+use super::work::Work;
 use crate::boot::Poll;
-use crate::counters::{Counter, count};
+use crate::context;
+use crate::counters::{Counter, count_many};
+use crate::engine::EngineHandle;
 use crate::engine::host;
+use std::sync::Arc;
 
 /// No sleep is longer: an instant may lie further ahead than the kernel can count.
 const SLEEP_MAX: Duration = Duration::from_secs(3_600);
@@ -34,6 +39,13 @@ const POLLS_BEFORE_USERS_MIN: usize = 8;
 
 /// How long tasks that work for users are polled between two looks at the kernel.
 const USERS_NANOS_MAX: u64 = 250_000;
+
+/// The same for the kernel's part of their answers, which it sends in the next look: about as long.
+const SENDS_MAX: usize = 32;
+
+/// A shard that parks mostly sleeps again this soon after a wake. So long its sends and bells wait for the enter
+/// that it makes then, and for the end of one poll.
+const BRIEF_NANOS: u64 = 50_000;
 
 /// How long one of them may go on in a poll: alone, and while other users wait.
 const POLL_MAX: Duration = Duration::from_micros(200);
@@ -80,6 +92,7 @@ impl Shard {
             self.run_own();
             // Before the rest: nothing may come any more that would end it.
             if is_over() {
+                self.inner.brief_until_nanos.set(None);
                 return;
             }
             self.inner.queue.take_mail();
@@ -89,6 +102,22 @@ impl Shard {
                 self.look();
             }
             self.run_for_users();
+        }
+    }
+
+    /// Rings another shard's bell with this thread's next enter, if that comes soon.
+    pub(super) fn rings_later(other: &Arc<Queue>) -> bool {
+        let Some(context) = context::try_current() else {
+            return false;
+        };
+        match &context.engine {
+            EngineHandle::Native(Shard { inner }) if inner.brief_until_nanos.get().is_some() => {
+                if other.claim_bell() {
+                    drop(inner.operations.begin(Work::Bell(Arc::clone(other))));
+                }
+                true
+            }
+            _ => false,
         }
     }
 
@@ -106,25 +135,28 @@ impl Shard {
 
     fn run_for_users(&self) {
         let queue = &self.inner.queue;
-        let mut left = USERS_NANOS_MAX;
-        while left > 0
-            && let Some(runnable) = queue.with_local(|local| local.users.pop())
-        {
+        let (mut left, mut late) = (USERS_NANOS_MAX, 0);
+        let mut next = queue.with_local(|local| local.users.pop());
+        while let Some(runnable) = next {
             let ready = runnable.metadata().ready_nanos.load(Ordering::Relaxed);
             let stood = self.inner.watch.upto_nanos().saturating_sub(ready);
             self.inner.stood_nanos.set(stood);
-            if stood > USERS_NANOS_MAX {
-                count(Counter::WaitsForTurn);
-            }
+            late += u64::from(stood > USERS_NANOS_MAX);
             let took = self.poll_task(runnable);
             self.inner.stood_nanos.set(0);
             let now = self.inner.watch.upto_nanos();
-            queue.with_local(|local| {
-                local.now_nanos = now;
-                local.users.charge(took);
-            });
             left = left.saturating_sub(took);
+            let goes_on = left > 0 && self.inner.operations.kernel().sends() < SENDS_MAX;
+            next = queue.with_local(|local| {
+                local.now_nanos = now;
+                if goes_on {
+                    return local.users.pop_after(took);
+                }
+                local.users.charge(took);
+                None
+            });
         }
+        count_many(Counter::WaitsForTurn, late);
     }
 
     /// See [`crate::poll_max`].
@@ -138,19 +170,36 @@ impl Shard {
     /// Polls a task once; for how long, in nanoseconds.
     fn poll_task(&self, runnable: Runnable) -> u64 {
         let name = runnable.metadata().name;
-        self.inner.watch.watch(name, || {
-            runnable.run();
-        })
+        let inner = &self.inner;
+        let took = inner.watch.watch(name, || _ = runnable.run());
+        if inner
+            .brief_until_nanos
+            .get()
+            .is_some_and(|until| inner.watch.upto_nanos() > until)
+        {
+            inner.brief_until_nanos.set(None);
+            if inner.operations.kernel().sends() > 0 {
+                inner.operations.kernel().enter_without_waiting();
+                inner.watch.begins();
+            }
+        }
+        took
     }
 
     /// Sees what the kernel has done, and gives it what there is to do. Does not wait.
     fn look(&self) {
         let inner = &self.inner;
         let kernel = inner.operations.kernel();
-        if kernel.is_to_be_entered() {
+        let (sends, began) = (kernel.sends(), inner.watch.upto_nanos());
+        let may_wait = inner.brief_until_nanos.get().is_some()
+            && kernel.ring().is_some_and(|ring| ring.has_only_sends());
+        if !may_wait && kernel.is_to_be_entered() {
             kernel.enter_without_waiting();
         }
         self.gather();
+        if sends > 0 {
+            inner.watch.worked(inner.watch.upto_nanos() - began);
+        }
     }
 
     /// Takes what has come, wakes whom it concerns.
@@ -160,6 +209,9 @@ impl Shard {
         let now = inner.watch.begins();
         inner.queue.with_local(|local| local.now_nanos = now);
         inner.timers.fire(now);
+        if inner.after_look.borrow().is_empty() {
+            return;
+        }
         let mut woken = inner.after_look.take();
         let had_more = |had_more| inner.queue.with_local(|local| local.had_more = had_more);
         had_more(true);
@@ -181,6 +233,8 @@ impl Shard {
     fn rest(&self) {
         match self.inner.poll {
             Poll::Park => self.sleep(),
+            // Sending is work, which looking on is not.
+            _ if self.inner.operations.kernel().sends() > 0 => self.look(),
             Poll::Spin => {
                 if !self.look_on(None) {
                     self.sleep();
@@ -251,6 +305,11 @@ impl Shard {
         kernel.enter_and_wait(timeout);
         inner.queue.wakes_up();
         self.gather();
+        if inner.poll == Poll::Park && kernel.ring().is_some() {
+            inner
+                .brief_until_nanos
+                .set(Some(inner.watch.upto_nanos() + BRIEF_NANOS));
+        }
     }
 
     /// Ends all tasks, then waits, not for long, for what the kernel has of theirs. False if it

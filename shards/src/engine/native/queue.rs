@@ -27,6 +27,7 @@ use crate::engine::here::ThreadMark;
 /// What is kept beside a task.
 pub(super) struct TaskOf {
     pub(super) name: &'static str,
+    pub(super) queue: Arc<Queue>,
     /// The number of the user it works for, if it is not the shard's own.
     pub(super) user: Option<usize>,
     /// Since when it has been ready, if it works for a user.
@@ -112,41 +113,50 @@ impl Queue {
     }
 
     /// Has the task polled, from any thread.
-    pub(super) fn schedule(&self, runnable: Runnable) {
-        if self.home.is_here() {
-            let left = self.with_local(|local| {
-                if local.is_closed {
-                    return Some(runnable);
-                }
-                local.push(runnable);
-                None
-            });
-            std::mem::forget(left);
-            return;
+    ///
+    /// It captures nothing: otherwise async-task takes and drops one more reference at each wake.
+    pub(super) fn schedule(runnable: Runnable) {
+        let queue = &runnable.metadata().queue;
+        if !queue.home.is_here() {
+            return Arc::clone(queue).post(runnable);
         }
-        {
-            let mut inbox = self.lock();
-            let Some(inbox) = inbox.as_mut() else {
-                // Dropping it here would drop its future on a thread that is not its own.
-                std::mem::forget(runnable);
-                return;
-            };
-            inbox.push(runnable);
-            self.has_mail.store(true, Ordering::Release);
+        // SAFETY: the task keeps its queue alive, and no other thread can end it while it is ready here.
+        let queue = unsafe { &*Arc::as_ptr(queue) };
+        queue.with_local(|local| match local.is_closed {
+            true => std::mem::forget(runnable),
+            false => local.push(runnable),
+        });
+    }
+
+    fn post(self: Arc<Self>, runnable: Runnable) {
+        match self.lock().as_mut() {
+            // Dropping it here would drop its future on a thread that is not its own.
+            None => return std::mem::forget(runnable),
+            Some(inbox) => {
+                inbox.push(runnable);
+                self.has_mail.store(true, Ordering::Release);
+            }
         }
-        self.ring();
+        if !super::Shard::rings_later(&self) {
+            self.ring();
+        }
     }
 
     /// Wakes the shard if it sleeps. Called on any thread, after what is there for the shard has been
     /// published.
     pub(super) fn ring(&self) {
-        fence(Ordering::SeqCst);
-        // A look before the exchange: the line stays shared while the shard is awake.
-        if self.is_asleep.load(Ordering::Relaxed) && self.is_asleep.swap(false, Ordering::Relaxed) {
+        if self.claim_bell() {
             // The count overflows after more rings than a process lives.
             let written = rustix::io::write(&self.bell, &1u64.to_ne_bytes());
             assert_eq!(written, Ok(8), "a shard cannot be woken");
         }
+    }
+
+    /// Whether the shard sleeps and nobody has rung: then the caller has to.
+    pub(super) fn claim_bell(&self) -> bool {
+        fence(Ordering::SeqCst);
+        // A look before the exchange: the line stays shared while the shard is awake.
+        self.is_asleep.load(Ordering::Relaxed) && self.is_asleep.swap(false, Ordering::Relaxed)
     }
 
     /// The next of the shard's own tasks.

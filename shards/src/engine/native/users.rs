@@ -111,6 +111,19 @@ impl<T> Users<T> {
         Some(task)
     }
 
+    /// [`Users::charge`], then [`Users::pop`]. A user for whom nobody waits owes nothing, and keeps its turn.
+    pub(super) fn pop_after(&mut self, took: Nanos) -> Option<T> {
+        let alone = self
+            .served
+            .filter(|served| served.in_first && self.is_empty());
+        alone
+            .and_then(|served| self.first.pop_of(served.user))
+            .or_else(|| {
+                self.charge(took);
+                self.pop()
+            })
+    }
+
     /// The poll of the task that was taken last took so long.
     pub(super) fn charge(&mut self, took: Nanos) {
         let Some(Served { user, in_first }) = self.served.take() else {

@@ -3,11 +3,13 @@
 use std::ffi::CString;
 use std::os::fd::{FromRawFd, OwnedFd};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use glommio::io::DmaBuffer;
 
 use super::file::OpenFile;
+use super::queue::Queue;
 use crate::buf::SharedBuf;
 
 /// An operation. `bytes` is the length of its buffer as the kernel takes it, `at` the place in the file.
@@ -17,6 +19,8 @@ pub(super) enum Work {
     /// Says each time that one of these events happens to the socket, until it is given up. Other events
     /// may be told, too.
     Watch { socket: Rc<OwnedFd>, events: u32 },
+    /// Wakes another shard. Only through a ring.
+    Bell(Arc<Queue>),
     /// Reads into the buffer.
     Read {
         file: Rc<OpenFile>,
@@ -50,11 +54,7 @@ pub(super) enum Work {
 
 impl Work {
     pub(super) fn is_of_a_file(&self) -> bool {
-        !matches!(self, Work::Wait { .. } | Work::Watch { .. })
-    }
-
-    pub(super) fn tells_more_than_its_end(&self) -> bool {
-        matches!(self, Work::Watch { .. })
+        !matches!(self, Work::Wait { .. } | Work::Watch { .. } | Work::Bell(_))
     }
 
     /// It is done, and nobody waits for it.

@@ -4,7 +4,7 @@
 //! which owners say so. Invariant: a partition that is not ready has a watch at its owner which was
 //! registered before the owner was last asked, so whatever came since has marked it.
 
-use super::FetchPartition;
+use super::{Bulletin, FetchPartition};
 use crate::Parts;
 use crate::metadata::TopicKey;
 use smallvec::SmallVec;
@@ -24,6 +24,8 @@ pub(super) struct Slot {
     pub(super) told_log_start: i64,
     /// The partition that a watch is registered for.
     pub(super) watched: Option<TopicPartition>,
+    /// That partition's, if another shard owns it.
+    pub(super) bulletin: Option<Arc<Bulletin>>,
     /// The name of a topic wanted by its id, since it was first found: a session outlives the topic.
     pub(super) topic_name: Option<Arc<str>>,
     ready: bool,
@@ -137,6 +139,7 @@ impl Interest {
             told_high_watermark: -1,
             told_log_start: -1,
             watched: None,
+            bulletin: None,
             topic_name: None,
             ready: false,
         };
@@ -221,7 +224,7 @@ impl Interest {
         if slot.watched == Some(tp) {
             return None;
         }
-        slot.watched = Some(tp);
+        (slot.watched, slot.bulletin) = (Some(tp), None);
         Some(self.set().marker(place))
     }
 

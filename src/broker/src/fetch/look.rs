@@ -55,16 +55,22 @@ pub(super) async fn look(
     let image = broker.image();
     let ready = interest.borrow_mut().take_ready();
     let mut found = Parts::with_capacity(ready.len());
-    let mut shares = Shares::new();
-    for place in &ready {
-        match part_of(broker, terms, &image, interest, *place, watch) {
-            Err(refused) => found.push((*place, *refused)),
-            Ok(part) => share_of(&mut shares, broker.owner(part.tp)).push((*place, part)),
+    let (mut shares, mut posted_bytes) = (Shares::new(), 0);
+    for &place in &ready {
+        match part_of(broker, terms, &image, interest, place, watch) {
+            Err(refused) => found.push((place, *refused)),
+            // Half stays for the partitions that lag.
+            Ok(part) => match posted(interest, place, &part, terms, bytes_max / 2 - posted_bytes) {
+                Some(outcome) => {
+                    posted_bytes += outcome.bytes;
+                    found.push((place, outcome));
+                }
+                None => share_of(&mut shares, broker.owner(part.tp)).push((place, part)),
+            },
         }
     }
     let set = interest.borrow().id;
-    let first_batch = takes == Takes::All;
-    let memory_only = takes == Takes::Little;
+    let (first_batch, memory_only) = (takes == Takes::All, takes == Takes::Little);
     let request = |parts, bytes_max, first_batch, slack_max| ReadRequest {
         isolation: terms.isolation,
         bytes_max,
@@ -79,8 +85,13 @@ pub(super) async fn look(
     let owners = shares.len().max(1);
     let slack_max = SLACK_BYTES / owners;
     let request_of = |parts| {
-        let first_batch = first_batch && owners == 1;
-        request(parts, bytes_max / owners, first_batch, slack_max)
+        let first_batch = first_batch && owners == 1 && posted_bytes == 0;
+        request(
+            parts,
+            (bytes_max - posted_bytes) / owners,
+            first_batch,
+            slack_max,
+        )
     };
     ask_all(broker, terms, shares, request_of, &mut found).await;
     let mut looked = Looked::new(found);
@@ -110,6 +121,22 @@ pub(super) async fn look(
     }
     keep_within(&ready, &mut looked, bytes_max);
     Some(looked)
+}
+
+/// What the owner has posted of a part, if that answers it.
+fn posted(
+    interest: &RefCell<Interest>,
+    place: usize,
+    part: &ReadPart,
+    terms: &Terms,
+    bytes_max: usize,
+) -> Option<ReadOutcome> {
+    let interest = interest.borrow();
+    interest
+        .slot(place)?
+        .bulletin
+        .as_ref()?
+        .read(part, terms.isolation, bytes_max)
 }
 
 /// The first that has anything, if not a batch of it fitted its owner's share. It gets one whatever
@@ -202,12 +229,9 @@ fn part_of(
         last_fetched_epoch: slot.wanted.last_fetched_epoch,
         bytes_max: usize::try_from(slot.wanted.max_bytes).unwrap_or(0),
         watch: None,
+        wants_bulletin: watch && slot.bulletin.is_none() && broker.owner(tp) != broker.shard,
     };
-    let watch = if watch {
-        interest.watch(place, tp)
-    } else {
-        None
-    };
+    let watch = watch.then(|| interest.watch(place, tp)).flatten();
     Ok(ReadPart { watch, ..part })
 }
 

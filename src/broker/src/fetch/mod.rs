@@ -1,5 +1,6 @@
 //! Fetch: sessions, reads over all owners, parking until there is enough.
 
+mod bulletin;
 mod fetches;
 mod interest;
 mod look;
@@ -128,6 +129,7 @@ impl From<BrokerError> for FetchOutcome {
     }
 }
 
+pub(crate) use bulletin::Bulletin;
 #[cfg(test)]
 pub(crate) use fetches::FORWARDED_FETCHES_MAX;
 pub(crate) use fetches::{Fetches, fetch};

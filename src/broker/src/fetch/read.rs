@@ -1,5 +1,6 @@
 //! The owner's side of a fetch: watch, check, read.
 
+use super::Bulletin;
 use super::memory::Kept;
 use crate::broker::Inner;
 use crate::offsets::Isolation;
@@ -8,6 +9,7 @@ use crate::{BrokerError, Parts};
 use bytes::Bytes;
 use futures_util::future::{Either, FutureExt, LocalBoxFuture, Ready, ready};
 use std::rc::Rc;
+use std::sync::Arc;
 use tailwater_shards::Marker;
 use tailwater_shards::planted::{self, Planted};
 use tailwater_storage::{AbortedTransaction, Read, ReadError, Timeline, TopicPartition};
@@ -40,6 +42,8 @@ pub(crate) struct ReadPart {
     pub(crate) bytes_max: usize,
     /// To be registered before anything is looked at.
     pub(crate) watch: Option<Marker>,
+    /// Its reader watches it from another shard, and has none.
+    pub(crate) wants_bulletin: bool,
 }
 
 impl std::fmt::Debug for ReadPart {
@@ -67,6 +71,8 @@ pub(crate) struct ReadOutcome {
     pub(crate) starved: bool,
     /// There is more than fitted with what others have.
     pub(crate) more: bool,
+    /// Where a reader on another shard that has reached the end may look first from now on.
+    pub(crate) bulletin: Option<Arc<Bulletin>>,
 }
 
 impl ReadOutcome {
@@ -74,9 +80,22 @@ impl ReadOutcome {
     pub(crate) fn failed(error: BrokerError) -> Self {
         Self {
             error: Some(error),
-            high_watermark: -1,
-            last_stable_offset: -1,
-            log_start_offset: -1,
+            ..Self::empty(-1, -1, -1)
+        }
+    }
+
+    /// There was nothing to read.
+    pub(super) fn empty(
+        log_start_offset: i64,
+        last_stable_offset: i64,
+        high_watermark: i64,
+    ) -> Self {
+        Self {
+            error: None,
+            bulletin: None,
+            high_watermark,
+            last_stable_offset,
+            log_start_offset,
             diverging_epoch: None,
             leader_epoch: None,
             records: Vec::new(),
@@ -263,7 +282,10 @@ fn look(
             bytes_max: part.bytes_max,
             committed: isolation == Isolation::ReadCommitted,
         }),
-        Ok(None) => Checked::Done(empty(&partition)),
+        Ok(None) => Checked::Done(ReadOutcome {
+            bulletin: part.wants_bulletin.then(|| partition.bulletin()),
+            ..empty(&partition)
+        }),
         Err(Refusal::Diverging(epoch, end)) => Checked::Done(ReadOutcome {
             diverging_epoch: Some((epoch, end)),
             ..empty(&partition)
@@ -336,17 +358,9 @@ pub(crate) fn visible_end(partition: &Partition, isolation: Isolation) -> i64 {
 }
 
 fn empty(partition: &Partition) -> ReadOutcome {
-    ReadOutcome {
-        error: None,
-        high_watermark: partition.high_watermark().0,
-        last_stable_offset: partition.last_stable_offset().0,
-        log_start_offset: partition.log_start(),
-        diverging_epoch: None,
-        leader_epoch: None,
-        records: Vec::new(),
-        aborted: Vec::new(),
-        bytes: 0,
-        starved: false,
-        more: false,
-    }
+    ReadOutcome::empty(
+        partition.log_start(),
+        partition.last_stable_offset().0,
+        partition.high_watermark().0,
+    )
 }

@@ -156,6 +156,9 @@ fn judge(looked: &Looked, terms: &Terms, record_bytes_max: usize, may_wait: bool
 fn settle(interest: &RefCell<Interest>, looked: &Looked) {
     let mut interest = interest.borrow_mut();
     for (place, outcome) in looked.iter() {
+        if let (Some(bulletin), Some(slot)) = (&outcome.bulletin, interest.slot_mut(*place)) {
+            slot.bulletin = Some(bulletin.clone());
+        }
         if outcome.bytes == 0 && outcome.error.is_none() && has_no_more(&interest, *place, outcome)
         {
             interest.make_idle(*place);

@@ -75,6 +75,21 @@ pub struct MetadataImage {
 }
 
 impl MetadataImage {
+    /// The topic, if it has that partition.
+    pub(crate) fn topic_with(&self, topic: TopicTarget, index: i32) -> Result<&Topic, BrokerError> {
+        let id = match topic {
+            TopicTarget::Known(id) => id,
+            TopicTarget::UnknownName => return Err(BrokerError::UnknownTopicOrPartition),
+            TopicTarget::UnknownId => return Err(BrokerError::UnknownTopicId),
+            TopicTarget::Denied => return Err(BrokerError::TopicDenied),
+            TopicTarget::DeniedTransaction => return Err(BrokerError::NoTransactionalId),
+        };
+        match self.topic_by_id(id) {
+            Some(topic) if (0..topic.partitions).contains(&index) => Ok(topic),
+            _ => Err(BrokerError::UnknownTopicOrPartition),
+        }
+    }
+
     /// An image without topics.
     pub fn new(settings: Arc<BrokerSettings>) -> Self {
         Self {

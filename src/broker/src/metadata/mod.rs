@@ -26,7 +26,7 @@ pub use controller::{
 pub use image::{MetadataImage, Topic};
 pub use origin::{Handover, Origin, Phase, SOURCE_CONFIG};
 pub(crate) use service::{
-    ControllerReply, ControllerRequest, ControllerService, Publication, control,
+    ControllerReply, ControllerRequest, ControllerService, Publication, control, fresh_topic_id,
 };
 pub use state::MetadataState;
 pub use topic_name::check_topic_name;

@@ -7,17 +7,14 @@
 use super::change::Change;
 use super::controller::{Controller, Decision};
 use super::image::MetadataImage;
-use super::{
-    CreatePartitions, CreateTopic, CreateTopicOutcome, DeletedTopic, SecurityReply,
-    SecurityRequest, ShadowRequest, TopicKey,
-};
 use crate::BrokerError;
 use crate::broker::Inner;
-use crate::config::{ConfigChange, ConfigOutcome, ConfigReplacement};
-use crate::messages::ShardRequest;
+use crate::messages::{ShardReply, ShardRequest};
 use crate::until::{Position, Until};
 use futures_util::future::join_all;
+use std::any::Any;
 use std::cell::RefCell;
+use std::fmt;
 use std::rc::Rc;
 use std::sync::Arc;
 use tailwater_shards::planted::{self, Planted};
@@ -25,46 +22,47 @@ use tailwater_shards::sync::Semaphore;
 use tailwater_shards::{ShardId, random_uuid};
 use uuid::Uuid;
 
-/// What can be asked of the controller.
-#[derive(Debug)]
-pub(crate) enum ControllerRequest {
-    CreateTopics {
-        topics: Vec<CreateTopic>,
-        validate_only: bool,
-    },
-    DeleteTopics {
-        keys: Vec<TopicKey>,
-    },
-    CreatePartitions {
-        topics: Vec<CreatePartitions>,
-        validate_only: bool,
-    },
-    AlterConfigs {
-        replacements: Vec<ConfigReplacement>,
-        validate_only: bool,
-    },
-    IncrementalAlterConfigs {
-        changes: Vec<ConfigChange>,
-        validate_only: bool,
-    },
-    ProducerIds,
-    Secure(SecurityRequest),
-    Shadow(ShadowRequest),
+/// What is asked of the controller: a call of it. See [`Inner::control`].
+pub(crate) struct ControllerRequest(Box<Decide>);
+type Decide = dyn FnOnce(&mut Controller) -> Decision<Outcomes> + Send;
+
+/// What that call has returned, unless its changes could not be made durable.
+pub(crate) type ControllerReply = Result<Outcomes, BrokerError>;
+type Outcomes = Box<dyn Any + Send>;
+
+impl fmt::Debug for ControllerRequest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ControllerRequest")
+    }
 }
 
-/// What the controller answers.
-#[derive(Debug)]
-pub(crate) enum ControllerReply {
-    TopicsCreated(Vec<CreateTopicOutcome>),
-    TopicsDeleted(Vec<DeletedTopic>),
-    PartitionsCreated(Vec<(String, Result<(), BrokerError>)>),
-    ConfigsAltered(Vec<ConfigOutcome>),
-    /// The first id of a block.
-    ProducerIds(Result<i64, BrokerError>),
-    Secured(SecurityReply),
-    Shadowed(Result<(), BrokerError>),
-    /// The changes could not be made durable.
-    Failed(BrokerError),
+impl Inner {
+    /// Has the controller decide, on whichever shard it is, once this shard's earlier changes leave room.
+    pub(crate) async fn control<T: Send + 'static>(
+        &self,
+        decide: impl FnOnce(&mut Controller) -> Decision<T> + Send + 'static,
+    ) -> Result<T, BrokerError> {
+        let _turn = self.changes.acquire(1).await;
+        self.control_now(decide).await
+    }
+
+    /// The same for a caller that bounds its own requests.
+    pub(crate) async fn control_now<T: Send + 'static>(
+        &self,
+        decide: impl FnOnce(&mut Controller) -> Decision<T> + Send + 'static,
+    ) -> Result<T, BrokerError> {
+        let request = ControllerRequest(Box::new(|controller| {
+            decide(controller).map(|outcomes| Box::new(outcomes) as Outcomes)
+        }));
+        let Ok(ShardReply::Controlled(reply)) =
+            self.call(ShardId(0), ShardRequest::Control(request)).await
+        else {
+            return Err(BrokerError::ShuttingDown);
+        };
+        Ok(*(*reply)?
+            .downcast()
+            .expect("the reply belongs to the request"))
+    }
 }
 
 /// The metadata of now, and what has changed since it was published last.
@@ -99,19 +97,19 @@ impl ControllerService {
 pub(crate) async fn control(broker: Rc<Inner>, request: ControllerRequest) -> ControllerReply {
     let service = broker.controller.as_ref().expect("only shard 0 is asked");
     let _turn = service.turn.acquire(1).await;
-    let Decision { outcomes, changes } = decide(&mut service.controller.borrow_mut(), request);
+    let Decision { outcomes, changes } = request.0(&mut service.controller.borrow_mut());
     for change in &changes {
         broker.storage.append_metadata(change.encode());
     }
     if !changes.is_empty() {
         let position = Position::Metadata(broker.storage.metadata_end());
         let early = changes.iter().any(is_answered_early);
-        if !early && let Err(error) = Until::durable(&broker, position).await {
-            return ControllerReply::Failed(error);
+        if !early {
+            Until::durable(&broker, position).await?;
         }
         publish(&broker, service, changes).await;
     }
-    outcomes
+    Ok(outcomes)
 }
 
 /// Whether the bug of this change's kind is planted: it is answered before it is durable.
@@ -128,45 +126,7 @@ fn is_answered_early(change: &Change) -> bool {
     })
 }
 
-fn decide(controller: &mut Controller, request: ControllerRequest) -> Decision<ControllerReply> {
-    use ControllerReply as Reply;
-    match request {
-        ControllerRequest::CreateTopics {
-            topics,
-            validate_only,
-        } => controller
-            .create_topics(&topics, validate_only, &mut fresh_topic_id)
-            .map(Reply::TopicsCreated),
-        ControllerRequest::DeleteTopics { keys } => {
-            controller.delete_topics(&keys).map(Reply::TopicsDeleted)
-        }
-        ControllerRequest::CreatePartitions {
-            topics,
-            validate_only,
-        } => controller
-            .create_partitions(&topics, validate_only)
-            .map(Reply::PartitionsCreated),
-        ControllerRequest::AlterConfigs {
-            replacements,
-            validate_only,
-        } => controller
-            .alter_configs(&replacements, validate_only)
-            .map(Reply::ConfigsAltered),
-        ControllerRequest::IncrementalAlterConfigs {
-            changes,
-            validate_only,
-        } => controller
-            .incremental_alter_configs(&changes, validate_only)
-            .map(Reply::ConfigsAltered),
-        ControllerRequest::ProducerIds => controller.grant_producer_ids().map(Reply::ProducerIds),
-        ControllerRequest::Secure(request) => controller.secure(request).map(Reply::Secured),
-        ControllerRequest::Shadow(request) => controller
-            .shadow(request, &mut fresh_topic_id)
-            .map(Reply::Shadowed),
-    }
-}
-
-fn fresh_topic_id() -> Uuid {
+pub(crate) fn fresh_topic_id() -> Uuid {
     Uuid::from_bytes(random_uuid())
 }
 

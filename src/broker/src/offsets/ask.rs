@@ -1,9 +1,6 @@
 //! The asking side of questions about offsets: one message to each owner for a whole request.
 
-use super::answer::{
-    answer_delete_records, answer_epoch_ends, answer_list_offsets, answer_log_sizes,
-    answer_producers,
-};
+use super::answer::{answer_delete_records, answer_list_offsets};
 use super::{
     DeleteRecords, EpochEnd, EpochQuery, Isolation, LogDir, LogDirQuery, LowWatermark, OffsetFound,
     OffsetQuery, TopicSizes,
@@ -14,7 +11,7 @@ use crate::messages::{ShardReply, ShardRequest};
 use crate::metadata::{MetadataImage, TopicTarget};
 use crate::producer_state::ActiveProducer;
 use crate::reach::Reach;
-use futures_util::future::{FutureExt, LocalBoxFuture, join_all};
+use futures_util::future::join_all;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -34,23 +31,18 @@ impl Broker {
             .iter()
             .map(|query| resolve(broker, reach, query.topic, query.partition))
             .collect();
-        scatter(broker, targets, queries, |owner, queries| {
-            let broker = broker.clone();
-            async move {
-                if owner == broker.shard {
-                    return answer_list_offsets(broker, isolation, queries).await;
-                }
-                let count = queries.len();
-                let _turn = broker.disk_asks.acquire(1).await;
-                match broker
-                    .call(owner, ShardRequest::ListOffsets(isolation, queries))
-                    .await
-                {
-                    Ok(ShardReply::Offsets(outcomes)) => outcomes,
-                    _ => gone(count),
-                }
+        scatter(broker, targets, queries, async |owner, queries| {
+            if owner == broker.shard {
+                return Ok(answer_list_offsets(broker.clone(), isolation, queries).await);
             }
-            .boxed_local()
+            let _turn = broker.disk_asks.acquire(1).await;
+            match broker
+                .call(owner, ShardRequest::ListOffsets(isolation, queries))
+                .await
+            {
+                Ok(ShardReply::Offsets(outcomes)) => Ok(outcomes),
+                _ => Err(BrokerError::ShuttingDown),
+            }
         })
         .await
     }
@@ -62,20 +54,16 @@ impl Broker {
             .iter()
             .map(|query| resolve(broker, reach, query.topic, query.partition))
             .collect();
-        scatter(broker, targets, queries, |owner, queries| {
-            let broker = broker.clone();
-            async move {
-                if owner == broker.shard {
-                    return answer_epoch_ends(&broker, &queries);
-                }
-                let count = queries.len();
-                match broker.call(owner, ShardRequest::EpochEnds(queries)).await {
-                    Ok(ShardReply::EpochEnds(outcomes)) => outcomes,
-                    _ => gone(count),
-                }
-            }
-            .boxed_local()
-        })
+        scatter(
+            broker,
+            targets,
+            queries,
+            async |owner, queries| match broker.call(owner, ShardRequest::EpochEnds(queries)).await
+            {
+                Ok(ShardReply::EpochEnds(outcomes)) => Ok(outcomes),
+                _ => Err(BrokerError::ShuttingDown),
+            },
+        )
         .await
     }
 
@@ -94,28 +82,20 @@ impl Broker {
             })
             .collect();
         let offsets = parts.iter().map(|part| part.offset).collect();
-        scatter(broker, targets, offsets, |owner, parts| {
-            let broker = broker.clone();
-            async move {
-                let count = parts.len();
-                let asked = async {
-                    if owner == broker.shard {
-                        return answer_delete_records(broker, parts).await;
-                    }
-                    let _turn = broker.disk_asks.acquire(1).await;
-                    match broker.call(owner, ShardRequest::DeleteRecords(parts)).await {
-                        Ok(ShardReply::LowWatermarks(outcomes)) => outcomes,
-                        _ => gone(count),
-                    }
-                };
-                let late = |_| {
-                    (0..count)
-                        .map(|_| Err(BrokerError::RequestTimedOut))
-                        .collect()
-                };
-                timeout(wait_max, asked).await.unwrap_or_else(late)
-            }
-            .boxed_local()
+        scatter(broker, targets, offsets, async |owner, parts| {
+            let asked = async {
+                if owner == broker.shard {
+                    return Ok(answer_delete_records(broker.clone(), parts).await);
+                }
+                let _turn = broker.disk_asks.acquire(1).await;
+                match broker.call(owner, ShardRequest::DeleteRecords(parts)).await {
+                    Ok(ShardReply::LowWatermarks(outcomes)) => Ok(outcomes),
+                    _ => Err(BrokerError::ShuttingDown),
+                }
+            };
+            timeout(wait_max, asked)
+                .await
+                .unwrap_or(Err(BrokerError::RequestTimedOut))
         })
         .await
     }
@@ -128,23 +108,13 @@ impl Broker {
         let mut wanted = wanted_partitions(&image, query);
         wanted.retain(|(_, tp)| reach.covers_partition(broker, *tp));
         let targets = wanted.iter().map(|(_, tp)| Ok(*tp)).collect();
-        let sizes = scatter(broker, targets, vec![(); wanted.len()], |owner, tps| {
-            let broker = broker.clone();
-            let tps: Vec<TopicPartition> = tps.into_iter().map(|(tp, ())| tp).collect();
-            async move {
-                if owner == broker.shard {
-                    return answer_log_sizes(&broker, &tps)
-                        .into_iter()
-                        .map(Ok)
-                        .collect();
-                }
-                let count = tps.len();
-                match broker.call(owner, ShardRequest::LogSizes(tps)).await {
-                    Ok(ShardReply::LogSizes(sizes)) => sizes.into_iter().map(Ok).collect(),
-                    _ => gone(count),
-                }
+        let nothing = vec![(); wanted.len()];
+        let sizes = scatter(broker, targets, nothing, async |owner, asked| {
+            let tps = asked.into_iter().map(|(tp, _)| tp).collect();
+            match broker.call(owner, ShardRequest::LogSizes(tps)).await {
+                Ok(ShardReply::LogSizes(outcomes)) => Ok(outcomes.into_iter().map(Ok).collect()),
+                _ => Err(BrokerError::ShuttingDown),
             }
-            .boxed_local()
         })
         .await;
         let mut topics: Vec<TopicSizes> = Vec::new();
@@ -181,25 +151,16 @@ pub(crate) async fn ask_producers(
     let targets = partitions.iter();
     let targets = targets.map(|(topic, partition)| resolve(broker, reach, *topic, *partition));
     let targets = targets.collect();
-    scatter(broker, targets, partitions, |owner, asked| {
-        let broker = broker.clone();
-        async move {
-            let tps: Vec<_> = asked.into_iter().map(|(tp, _)| tp).collect();
-            if owner == broker.shard {
-                return answer_producers(&broker, &tps);
-            }
-            let count = tps.len();
-            match broker.call(owner, ShardRequest::Producers(tps)).await {
-                Ok(ShardReply::Producers(outcomes)) => outcomes,
-                _ => gone(count),
-            }
+    scatter(broker, targets, partitions, async |owner, asked| {
+        let tps = asked.into_iter().map(|(tp, _)| tp).collect();
+        match broker.call(owner, ShardRequest::Producers(tps)).await {
+            Ok(ShardReply::Producers(outcomes)) => Ok(outcomes),
+            _ => Err(BrokerError::ShuttingDown),
         }
-        .boxed_local()
     })
     .await
 }
 
-/// DeleteRecords. What is under way when the time is over goes on.
 /// What coordinators live by is not for others to delete.
 fn check_deletable(broker: &Inner, topic: TopicTarget) -> Result<(), BrokerError> {
     let image = broker.image();
@@ -246,31 +207,13 @@ fn wanted_partitions(image: &MetadataImage, query: LogDirQuery) -> Vec<(Arc<str>
         .collect()
 }
 
-fn gone<T>(count: usize) -> Vec<Result<T, BrokerError>> {
-    (0..count).map(|_| Err(BrokerError::ShuttingDown)).collect()
-}
-
 fn resolve(
     broker: &Rc<Inner>,
     reach: Reach,
     topic: TopicTarget,
     partition: i32,
 ) -> Result<TopicPartition, BrokerError> {
-    let id = match topic {
-        TopicTarget::Known(id) => id,
-        TopicTarget::UnknownName => return Err(BrokerError::UnknownTopicOrPartition),
-        TopicTarget::UnknownId => return Err(BrokerError::UnknownTopicId),
-        TopicTarget::Denied => return Err(BrokerError::TopicDenied),
-        TopicTarget::DeniedTransaction => return Err(BrokerError::NoTransactionalId),
-    };
-    let image = broker.image();
-    let topic = image
-        .topic_by_id(id)
-        .ok_or(BrokerError::UnknownTopicOrPartition)?;
-    if !(0..topic.partitions).contains(&partition) {
-        return Err(BrokerError::UnknownTopicOrPartition);
-    }
-    let tp = TopicPartition::new(id, partition);
+    let tp = TopicPartition::new(broker.image().topic_with(topic, partition)?.id, partition);
     if reach.covers_partition(broker, tp) {
         Ok(tp)
     } else {
@@ -286,10 +229,10 @@ async fn scatter<Q, A>(
     broker: &Rc<Inner>,
     targets: Vec<Result<TopicPartition, BrokerError>>,
     questions: Vec<Q>,
-    ask: impl Fn(
+    ask: impl AsyncFn(
         ShardId,
         Vec<(TopicPartition, Q)>,
-    ) -> LocalBoxFuture<'static, Vec<Result<A, BrokerError>>>,
+    ) -> Result<Vec<Result<A, BrokerError>>, BrokerError>,
 ) -> Vec<Result<A, BrokerError>> {
     assert_eq!(
         targets.len(),
@@ -314,6 +257,8 @@ async fn scatter<Q, A>(
         .map(|(owner, (places, share))| (places, ask(owner, share)))
         .unzip();
     for (places, outcomes) in places.into_iter().zip(join_all(asked).await) {
+        let failed = |error: BrokerError| places.iter().map(|_| Err(error.clone())).collect();
+        let outcomes = outcomes.unwrap_or_else(failed);
         assert_eq!(
             places.len(),
             outcomes.len(),

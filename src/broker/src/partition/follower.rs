@@ -79,6 +79,7 @@ impl Partition {
     ) -> Result<(), BrokerError> {
         self.check_following()?;
         self.service.set(Service::Truncating);
+        self.take_notice_down();
         let gone = async {
             self.cut(back).await?;
             announce.await

@@ -14,7 +14,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tailwater_shards::planted::{self, Planted};
-use tailwater_shards::{Counter, Instant, ShardId, count, now, timeout, wall_clock_ms};
+use tailwater_shards::{Counter, Instant, ShardId, count, now, poll_began, timeout, wall_clock_ms};
 use tailwater_storage::{StorageError, Sync};
 
 /// Parts of a produce. They go to their owner in this, and come back in it.
@@ -135,7 +135,7 @@ impl Share {
             }
         }
         until.positions.clear();
-        self.times.done_ns = now().as_nanos();
+        self.times.done_ns = self.times.done_ns.max(poll_began().as_nanos());
         self.times.commit = until.commit_times();
         Poll::Ready(())
     }

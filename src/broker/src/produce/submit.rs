@@ -7,7 +7,7 @@ use super::{PartOutcome, ProduceRefusal, ProduceTerms, ProduceTimes, transaction
 use crate::BrokerError;
 use crate::broker::Inner;
 use crate::messages::{ShardReply, ShardRequest};
-use crate::metadata::{MetadataImage, Topic, TopicTarget};
+use crate::metadata::TopicTarget;
 use crate::partition::Acks;
 use crate::reach::Reach;
 use crate::until::Until;
@@ -172,8 +172,8 @@ impl Produce {
     ) -> Result<OpenPart, Box<ProduceRefusal>> {
         let broker = &self.until.broker;
         let (acks, zstd_allowed) = (self.terms.acks, self.terms.zstd_allowed);
-        let image = broker.image();
-        let topic = topic_of(&image, topic, index)?;
+        let image = broker.image.borrow();
+        let topic = image.topic_with(topic, index)?;
         let workspace = &mut broker.workspace.borrow_mut();
         if acks_of(acks).is_none() {
             let before = refusal_before_acks(&records, topic, index, zstd_allowed, workspace);
@@ -199,21 +199,6 @@ impl Produce {
             transaction: None,
             batch,
         })
-    }
-}
-
-/// The topic, if it has that partition.
-fn topic_of(image: &MetadataImage, topic: TopicTarget, index: i32) -> Result<&Topic, BrokerError> {
-    let id = match topic {
-        TopicTarget::Known(id) => id,
-        TopicTarget::UnknownName => return Err(BrokerError::UnknownTopicOrPartition),
-        TopicTarget::UnknownId => return Err(BrokerError::UnknownTopicId),
-        TopicTarget::Denied => return Err(BrokerError::TopicDenied),
-        TopicTarget::DeniedTransaction => return Err(BrokerError::NoTransactionalId),
-    };
-    match image.topic_by_id(id) {
-        Some(topic) if (0..topic.partitions).contains(&index) => Ok(topic),
-        _ => Err(BrokerError::UnknownTopicOrPartition),
     }
 }
 

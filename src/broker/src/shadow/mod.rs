@@ -14,7 +14,7 @@ pub use self::replica::Replica;
 use crate::BrokerError;
 use crate::broker::{Broker, Inner};
 use crate::config::{SET, alter_topic};
-use crate::metadata::{ControllerReply, ControllerRequest, ShadowRequest, SourceTopic};
+use crate::metadata::{ShadowRequest, SourceTopic, fresh_topic_id};
 
 impl Broker {
     /// Makes the shadow of a topic, or gives it the source's partitions and configurations; durably, on all shards.
@@ -69,8 +69,7 @@ impl Broker {
 }
 
 async fn ask(broker: &Inner, request: ShadowRequest) -> Result<(), BrokerError> {
-    match broker.control(ControllerRequest::Shadow(request)).await? {
-        ControllerReply::Shadowed(outcome) => outcome,
-        other => unreachable!("the reply belongs to the request: {other:?}"),
-    }
+    broker
+        .control(|controller| controller.shadow(request, &mut fresh_topic_id))
+        .await?
 }

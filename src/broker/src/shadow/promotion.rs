@@ -125,6 +125,7 @@ fn lead(partition: &Partition, source_epoch: i32, epoch: i32) -> Result<Handover
         });
     }
     log.begin_epoch(epoch)?;
+    partition.take_notice_down();
     let offset = log
         .epoch_end(source_epoch, end)
         .map_or(end, |(_, offset)| offset);

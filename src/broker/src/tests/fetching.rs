@@ -121,11 +121,12 @@ fn a_fetch_ends_with_what_there_is_when_its_wait_is_over() {
 fn a_deletion_ends_a_parked_fetch() {
     let mut machine = Machine::new(5, 2);
     machine.create("t", 2, &[]);
-    let call = machine.begin_fetch(0, parked(&[("t", 0, 0), ("t", 1, 0)], 1));
+    // One for each owner: a fetch of both is answered as soon as the first owner knows.
+    let calls = [0, 1].map(|index| machine.begin_fetch(0, parked(&[("t", index, 0)], 1)));
     machine.sim.run_for(SECOND);
     machine.delete("t").unwrap();
-    let outcome = machine.finish(call);
-    for fetched in outcome.partitions {
+    for call in calls {
+        let fetched = machine.finish(call).partitions.remove(0);
         assert_eq!(
             fetched.error.unwrap().code(),
             code::UNKNOWN_TOPIC_OR_PARTITION

@@ -447,3 +447,28 @@ fn a_produce_in_line_for_the_log_holds_up_no_other_while_nobody_polls_it() {
     });
     assert_eq!(last.0.unwrap().base_offset, i64::try_from(last.1).unwrap());
 }
+
+#[test]
+fn a_timeout_that_lies_far_ahead_comes_on_time() {
+    let mut machine = Machine::new(13, 2);
+    machine.create("t", 1, &[]);
+    machine.sim.run_for(10 * SECOND);
+    machine
+        .sim
+        .faults()
+        .slow(Matching::kind(IoKind::Sync), 1000, 60 * SECOND);
+    for shard in 0..2 {
+        let begun = machine.sim.now();
+        let outcome = machine.on(shard, |broker| async move {
+            let mut request = produce_request(
+                broker.image().resolve_name("t"),
+                -1,
+                vec![(0, batch(&["a"]))],
+            );
+            request.terms.timeout = SECOND * 15 / 2;
+            request.answered(&broker).await.remove(0)
+        });
+        assert_eq!(code_of(outcome), code::REQUEST_TIMED_OUT);
+        assert_eq!((machine.sim.now() - begun).as_millis() / 100, 75);
+    }
+}

@@ -1,8 +1,10 @@
 use super::harness::*;
+use super::transactions::{self, Producer};
 use crate::error_code as code;
 use crate::fetch::FORWARDED_FETCHES_MAX;
 use crate::fetch::{FetchOutcome, FetchPartition, FetchRequest, SessionCache};
 use crate::metadata::TopicKey;
+use crate::offsets::Isolation;
 
 /// A consumer with a session.
 struct Consumer {
@@ -401,5 +403,80 @@ fn more_forwarded_fetches_than_the_mesh_shall_hold_begin_anew() {
     }
     for call in calls {
         assert_eq!(code_of(&machine.finish(call)), 0);
+    }
+}
+
+/// A session at the end of `t-0`, on the shard that does not own it.
+fn consumer_elsewhere(machine: &mut Machine) -> Consumer {
+    let owner = machine.on(0, |broker| async move {
+        broker.owner(broker.image().topic("t").unwrap(), 0)
+    });
+    Consumer::begin(machine, 1 - owner.0, &ALL[..1]).0
+}
+
+#[test]
+fn a_reader_that_keeps_up_asks_the_owner_nothing() {
+    let mut machine = transactions::machine(1);
+    let mut consumer = consumer_elsewhere(&mut machine);
+    let shard = consumer.shard;
+    let sent = |machine: &mut Machine| {
+        machine.on(shard, |broker| async move {
+            broker.inner.mesh.stats().messages_sent
+        })
+    };
+    machine
+        .produce(1 - shard, "t", 0, -1, batch(&["x"]))
+        .unwrap();
+    let before = sent(&mut machine);
+    for offset in 1..10 {
+        let request = FetchRequest {
+            max_wait: 10 * SECOND,
+            ..consumer.request(&[("t", 0, offset)])
+        };
+        let (parked, value) = (machine.begin_fetch(shard, request), offset.to_string());
+        machine
+            .produce(1 - shard, "t", 0, -1, batch(&[&value]))
+            .unwrap();
+        assert_eq!(
+            values_of(&machine.finish(parked).partitions[0].records),
+            [value]
+        );
+    }
+    assert_eq!(sent(&mut machine), before);
+}
+
+#[test]
+fn a_bulletin_answers_as_the_owner_does() {
+    let mut machine = transactions::machine(2);
+    let mut producer = Producer::new(&mut machine, "a");
+    let mut consumer = consumer_elsewhere(&mut machine);
+    let twists: [fn(&mut FetchRequest); 6] = [
+        |_| (),
+        |request| request.isolation = Isolation::ReadCommitted,
+        |request| request.max_bytes = 1,
+        |request| request.partitions[0].max_bytes = 1,
+        |request| request.partitions[0].current_leader_epoch = 7,
+        |request| request.partitions[0].last_fetched_epoch = 7,
+    ];
+    for step in 0..9 {
+        match step {
+            1 | 4 => drop(producer.produce(&mut machine, 0, "x")),
+            3 | 5 => producer.end(&mut machine, step == 5),
+            6 => drop(machine.produce(0, "t", 0, -1, batch(&[&"x".repeat(5000)]))),
+            8 => machine.delete("t").unwrap(),
+            _ => drop(machine.produce(0, "t", 0, -1, batch(&["x"]))),
+        }
+        machine.sim.run_for(SECOND);
+        for (offset, twist) in (0..10).flat_map(|offset| twists.map(|twist| (offset, twist))) {
+            // After an error a session tells everything anew.
+            consumer.fetch(&mut machine, &[("t", 0, 99)]);
+            let wanted = [("t", 0, offset)];
+            let [posted, asked] =
+                [consumer.request(&wanted), fetch_request(&wanted)].map(|mut request| {
+                    twist(&mut request);
+                    format!("{:?}", machine.fetch(consumer.shard, request).partitions)
+                });
+            assert_eq!(posted, asked, "step {step}, offset {offset}");
+        }
     }
 }

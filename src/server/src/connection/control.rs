@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
-use tailwater_shards::{Instant, now};
+use tailwater_shards::{Instant, now, poll_began};
 
 use super::Holding;
 use crate::census::ConnectionInfo;
@@ -108,11 +108,10 @@ impl Control {
         }
     }
 
-    /// So many bytes have just come; what time it is.
-    pub(crate) fn came(&self, bytes: usize) -> Instant {
-        self.last_active.set(now());
+    /// So many bytes have just come.
+    pub(crate) fn came(&self, bytes: usize) {
+        self.last_active.set(poll_began());
         self.received.set(self.received.get() + bytes as u64);
-        self.last_active.get()
     }
 
     /// A request has been answered at `at`; `sent` bytes have gone in all.

@@ -15,9 +15,9 @@ use std::io;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use futures_util::future::{FutureExt, LocalBoxFuture};
-use tailwater_shards::{Counter, Instant, count, now};
+use tailwater_shards::{Counter, Instant, count, now, poll_began};
 use tailwater_wire::WireError;
 use tailwater_wire::frame::{LENGTH_BYTES, parse_length};
 
@@ -37,11 +37,20 @@ const _: () = assert!(
 pub(crate) trait ByteSource {
     /// Reads some bytes; zero means that the peer sends no more.
     fn poll_read(&self, cx: &mut Context<'_>, into: &mut [u8]) -> Poll<io::Result<usize>>;
+
+    /// The next few bytes, if the source has them in a buffer of their own.
+    fn poll_received(&self, _: &mut Context<'_>) -> Poll<io::Result<Option<Vec<u8>>>> {
+        Poll::Ready(Ok(None))
+    }
 }
 
 impl ByteSource for Rc<Transport> {
     fn poll_read(&self, cx: &mut Context<'_>, into: &mut [u8]) -> Poll<io::Result<usize>> {
         Transport::poll_read(self, cx, into)
+    }
+
+    fn poll_received(&self, cx: &mut Context<'_>) -> Poll<io::Result<Option<Vec<u8>>>> {
+        Transport::poll_received(self, cx)
     }
 }
 
@@ -129,6 +138,10 @@ impl<R: ByteSource> FrameReader<R> {
             let arrived = self.ahead.bytes.len() - self.ahead.used;
             let frame = if arrived >= LENGTH_BYTES {
                 self.begin_from_ahead()?
+            } else if arrived == 0
+                && let Some(came) = ready!(self.source.poll_received(cx))?
+            {
+                self.take_over(came)?
             } else {
                 let scratch = Rc::clone(&self.resources.scratch);
                 let mut scratch = scratch.borrow_mut();
@@ -176,11 +189,39 @@ impl<R: ByteSource> FrameReader<R> {
         polled
     }
 
+    /// A buffer that one frame fills by half at least becomes that frame, and is charged whole.
+    fn take_over(&mut self, came: Vec<u8>) -> Result<Option<Frame>, FrameError> {
+        let (memory, holding) = (&self.resources.request_memory, &self.control.holding);
+        if let Some((&prefix, rest)) = came.split_first_chunk()
+            && came.len() * 2 >= came.capacity()
+            && parse_length(prefix, self.bytes_max()).is_ok_and(|length| length == rest.len())
+            && let Some(charge) = memory.try_charge(came.capacity(), holding)
+        {
+            let began = poll_began();
+            self.control.came(came.len());
+            let mut bytes = Bytes::from(came);
+            bytes.advance(LENGTH_BYTES);
+            return Ok(Some(Frame {
+                bytes,
+                charge,
+                began,
+                read: began,
+            }));
+        }
+        self.take_in(&came)
+    }
+
+    fn bytes_max(&self) -> usize {
+        self.resources
+            .request_bytes_max
+            .min(self.control.frame_bytes_max.get())
+    }
+
     /// Keeps what a read has brought. A frame at its front is copied once.
     fn take_in(&mut self, mut came: &[u8]) -> Result<Option<Frame>, FrameError> {
-        let at = self.control.came(came.len());
+        self.control.came(came.len());
         let frame = match self.ahead.bytes.is_empty() {
-            true => self.begin(&mut came, at)?,
+            true => self.begin(&mut came, now())?,
             false => None,
         };
         if !came.is_empty() {
@@ -214,10 +255,7 @@ impl<R: ByteSource> FrameReader<R> {
             return Ok(None);
         };
         let (resources, control) = (&self.resources, &self.control);
-        let bytes_max = resources
-            .request_bytes_max
-            .min(control.frame_bytes_max.get());
-        let length = parse_length(prefix, bytes_max).map_err(|error| {
+        let length = parse_length(prefix, self.bytes_max()).map_err(|error| {
             count(Counter::ClosedBadRequest);
             match prefix {
                 // The first record of a handshake.

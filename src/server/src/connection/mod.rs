@@ -180,6 +180,9 @@ impl<S: Service> Connection<'_, S> {
                 self.ordered = Ordered::Ended;
             }
             if matches!(self.ordered, Ordered::Ended) && self.in_flight.is_empty() {
+                // For no longer than any connection may be idle.
+                self.control.set_busy(false);
+                ready!(self.transport.poll_flush(cx));
                 return Poll::Ready(self.ending.take().unwrap_or(Ending::ByPeer));
             }
             if !self.may_begin() {
@@ -333,7 +336,9 @@ impl<S: Service> Connection<'_, S> {
                 closes |= exchange.reply.then_close;
             }
             if closes {
-                return Poll::Ready(Err(Ending::FailedUnanswered));
+                (self.next, self.ending) = (None, None);
+                (self.ordered, self.in_flight) = (Ordered::Ended, InFlight::default());
+                self.end_input(Ending::FailedUnanswered);
             }
             let runs = matches!(self.ordered, Ordered::Runs(..));
             self.control.set_busy(runs || !self.in_flight.is_empty());

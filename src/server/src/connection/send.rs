@@ -135,7 +135,9 @@ impl Unsent {
     fn look(&mut self, transport: &Transport) {
         let taken = transport.taken();
         if let Some(before) = self.taken.replace(taken) {
-            self.holding.writing.passed(taken.wrapping_sub(before));
+            // It goes back when the socket takes a small write that had counted as sent.
+            let more = taken.wrapping_sub(before).cast_signed().max(0);
+            self.holding.writing.passed(more.cast_unsigned());
         }
     }
 

@@ -45,6 +45,19 @@ impl Transport {
         }
     }
 
+    /// See [`Stream::poll_received`].
+    pub(crate) fn poll_received(&self, cx: &mut Context<'_>) -> Poll<io::Result<Option<Vec<u8>>>> {
+        match &self.tls {
+            None => self.stream.poll_received(cx),
+            Some(_) => Poll::Ready(Ok(None)),
+        }
+    }
+
+    /// Ready when the socket has all that was written, or has failed.
+    pub(crate) fn poll_flush(&self, cx: &mut Context<'_>) -> Poll<()> {
+        self.stream.poll_flush(cx).map(drop)
+    }
+
     /// Sends some of `pieces`, at least a byte. While it waits the next call may bring other pieces, with the same
     /// bytes in them.
     pub(crate) fn poll_write(

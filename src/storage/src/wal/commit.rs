@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use smallvec::SmallVec;
 use tailwater_record::{set_base_offset, set_leader_epoch};
-use tailwater_shards::{DmaBuf, SharedBuf};
+use tailwater_shards::{SharedBuf, Spares};
 use uuid::Uuid;
 
 use super::format::{
@@ -200,7 +200,12 @@ pub(crate) struct Chain {
 
 /// Copies each item's body to its place, patched. This is the one copy of a record's bytes
 /// between the frame and the WAL.
-pub(crate) fn build_items(plan: &mut Plan, items: &[Item], chain: Chain) -> Built {
+pub(crate) fn build_items(
+    plan: &mut Plan,
+    items: &[Item],
+    chain: Chain,
+    spares: &mut Spares,
+) -> Built {
     // Bodies lie in the order of their entries, and within one in that of the items.
     let mut placed: Few<&Item> = items.iter().collect();
     if !plan.entry_of_item.is_sorted() {
@@ -209,38 +214,40 @@ pub(crate) fn build_items(plan: &mut Plan, items: &[Item], chain: Chain) -> Buil
         placed = order.into_iter().map(|(_, item)| item).collect();
     }
     let bodies = placed.iter().filter_map(|item| item.body());
-    let mut buf = DmaBuf::gathered(plan.length, plan.head_bytes(), bodies);
-    let mut at = plan.head_bytes();
-    for item in placed {
-        let len = item.body().map_or(0, <[u8]>::len);
-        if let Item::Batch { stamp, .. } = item {
-            let place = &mut buf[at..at + len];
-            set_base_offset(place, stamp.base_offset);
-            set_leader_epoch(place, stamp.epoch);
+    let (buf, header_crc) = spares.gathered(plan.length, plan.head_bytes(), bodies, |buf| {
+        let mut at = plan.head_bytes();
+        for item in &placed {
+            let len = item.body().map_or(0, <[u8]>::len);
+            if let Item::Batch { stamp, .. } = item {
+                let place = &mut buf[at..at + len];
+                set_base_offset(place, stamp.base_offset);
+                set_leader_epoch(place, stamp.epoch);
+            }
+            at += len;
         }
-        at += len;
-    }
-    finish(plan, buf, chain)
+        finish(plan, buf, chain)
+    });
+    Built { buf, header_crc }
 }
 
 /// Copies carried runs as they are.
 pub(crate) fn build_carries(plan: &mut Plan, items: &[CarryItem], chain: Chain) -> Built {
     let pieces = items.iter().flat_map(|item| &item.pieces);
-    let buf = DmaBuf::gathered(
-        plan.length,
-        plan.head_bytes(),
-        pieces.map(|piece| &piece[..]),
-    );
-    finish(plan, buf, chain)
+    let pieces = pieces.map(|piece| &piece[..]);
+    let (buf, header_crc) =
+        Spares::default().gathered(plan.length, plan.head_bytes(), pieces, |buf| {
+            finish(plan, buf, chain)
+        });
+    Built { buf, header_crc }
 }
 
 /// A commit of entries without bodies.
 pub(crate) fn build_headers(plan: &mut Plan, chain: Chain) -> Built {
-    let buf = DmaBuf::zeroed(plan.length);
-    finish(plan, buf, chain)
+    build_carries(plan, &[], chain)
 }
 
-fn finish(plan: &mut Plan, mut buf: DmaBuf, chain: Chain) -> Built {
+/// Writes the headers, and gives their checksum.
+fn finish(plan: &mut Plan, buf: &mut [u8], chain: Chain) -> u32 {
     for (index, entry) in plan.entries.iter_mut().enumerate() {
         let begin = entry.header.body_offset as usize;
         let body = &buf[begin..begin + entry.header.body_len as usize];
@@ -261,9 +268,5 @@ fn finish(plan: &mut Plan, mut buf: DmaBuf, chain: Chain) -> Built {
         entries: u32::try_from(plan.entries.len()).expect("bounded by its bytes"),
         checkpoint: chain.checkpoint,
     };
-    let header_crc = header.encode_into(&mut buf);
-    Built {
-        buf: buf.freeze(),
-        header_crc,
-    }
+    header.encode_into(buf)
 }

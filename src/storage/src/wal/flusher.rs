@@ -66,6 +66,7 @@ impl Content {
 impl Wal {
     pub(super) fn spawn_tasks(self: &Rc<Self>) {
         spawn("wal-flusher", Rc::clone(self).flush()).detach();
+        spawn("wal-remind", Rc::clone(self).remind()).detach();
         spawn("wal-cached", Rc::clone(self).sync_cached()).detach();
         spawn("wal-witness", Rc::clone(self).bear_witness()).detach();
         for _ in 0..self.limits.commits_in_flight_max {
@@ -100,6 +101,7 @@ impl Wal {
         }
         self.witness.say(self.replay_lsn(), true).await;
         self.stopped.set(true);
+        self.bells.waiting.notify_one();
         self.bells.leave.notify_all();
         self.witness.rung.notify_one();
         self.bells.ended.notify_all();
@@ -236,7 +238,12 @@ impl Wal {
         };
         self.turns.starved.set(false);
         self.turns.carried_last.set(false);
-        let built = build_items(&mut plan, &list.items, self.chain_at(&placement));
+        let built = build_items(
+            &mut plan,
+            &list.items,
+            self.chain_at(&placement),
+            &mut self.outbox.spares.borrow_mut(),
+        );
         let mut metadata_end = 0;
         for item in &list.items {
             if let Item::Metadata { number, .. } = item {

@@ -170,6 +170,7 @@ pub(crate) struct Gather {
     /// Room for the next list: for [`SPARE_ITEMS_MAX`] at most.
     spare: Vec<Item>,
     next_seq: u64,
+    urgent_upto: u64,
     bytes: usize,
 }
 
@@ -206,7 +207,8 @@ impl Gather {
     }
 
     pub(crate) fn pop(&mut self) -> Option<List> {
-        let list = self.lists.pop_front()?;
+        let mut list = self.lists.pop_front()?;
+        list.urgent |= list.seq <= self.urgent_upto;
         self.bytes -= list.bytes - COMMIT_HEADER_BYTES;
         Some(list)
     }
@@ -265,9 +267,7 @@ impl Gather {
 
     /// Everything up to `seq` is to be made durable as soon as it is committed.
     pub(crate) fn make_urgent(&mut self, seq: u64) {
-        for list in self.lists.iter_mut().filter(|list| list.seq <= seq) {
-            list.urgent = true;
-        }
+        self.urgent_upto = self.urgent_upto.max(seq.min(self.next_seq));
     }
 
     /// The number of the last list, waiting or taken.

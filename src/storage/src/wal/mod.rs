@@ -31,8 +31,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tailwater_shards::now;
 use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::poll_began;
 use tailwater_shards::sync::Notify;
 use uuid::Uuid;
 
@@ -108,6 +108,8 @@ pub(crate) struct Bells {
     cached: Notify,
     /// For write-behind: files are to be freed, a log has much outstanding, or a log start has moved.
     pub(crate) behind: Notify,
+    /// For the task that reminds those who wait for a commit.
+    waiting: Notify,
     /// For shutdown: the flusher has ended.
     ended: Notify,
     /// For those who must not wait for a file to be freed.
@@ -241,7 +243,7 @@ impl Wal {
             .push(item, need, self.limits.commit_bytes_max);
         let cached = planted::twist(Planted::CachedNeverFlushed, cached, |_| None);
         if let Some(delay) = cached.filter(|delay| !delay.is_zero()) {
-            let due = now() + delay;
+            let due = poll_began() + delay;
             if self
                 .outbox
                 .cached_due

@@ -16,7 +16,8 @@ use std::time::Duration;
 
 use tailwater_shards::planted::{self, Planted};
 use tailwater_shards::{
-    Counter, DmaBuf, Instant, IoClass, SharedBuf, count, fatal, now, sleep_until, spawn,
+    Counter, DmaBuf, Instant, IoClass, SharedBuf, Spares, count, fatal, now, poll_began,
+    sleep_until, spawn,
 };
 
 use super::progress::Advance;
@@ -40,6 +41,7 @@ pub(super) struct Outbox {
     leaving: RefCell<VecDeque<Outgoing>>,
     pub(super) in_flight: Cell<usize>,
     pub(super) spacing: Spacing,
+    pub(super) spares: RefCell<Spares>,
     /// A timer runs for the held commits that linger.
     lingers: Cell<bool>,
     /// When the first write-cached bytes have to be synced.
@@ -53,6 +55,7 @@ impl Outbox {
             leaving: RefCell::default(),
             in_flight: Cell::new(0),
             spacing: Spacing::new(),
+            spares: RefCell::default(),
             lingers: Cell::new(false),
             cached_due: Cell::new(None),
         }
@@ -199,7 +202,7 @@ impl Wal {
             at_once,
             ..
         } = outgoing;
-        let (file, began) = (placement.file.handle(), now());
+        let (file, began) = (placement.file.handle(), poll_began());
         let noted = |at| ids.clone().for_each(|id| self.times.written(id, at));
         let written = if at_once && !planted::is(Planted::AckBeforeSync) {
             file.write_durable_noting(IoClass::Commit, placement.position, &buf, noted)

@@ -122,7 +122,10 @@ impl Waiters {
             }
             Err(at) => {
                 let waker = waker.clone();
-                self.waiting.insert(at, Waiter { place, waker });
+                match at == self.waiting.len() {
+                    true => self.waiting.push_back(Waiter { place, waker }),
+                    false => self.waiting.insert(at, Waiter { place, waker }),
+                }
             }
         }
         id
@@ -148,11 +151,6 @@ impl Waiters {
         while let Some(first) = self.waiting.pop_front_if(|first| first.place.0 <= ticket) {
             into.push(first.waker);
         }
-    }
-
-    /// Everybody, when the shard goes down.
-    pub(crate) fn take_all(&mut self) -> Vec<Waker> {
-        self.waiting.drain(..).map(|waiter| waiter.waker).collect()
     }
 }
 
@@ -389,9 +387,17 @@ impl Progress {
         self.flights.clear();
         self.written_prefix = 0;
         self.kept_prefix = 0;
-        let mut wakers = self.written_waiters.take_all();
-        wakers.extend(self.durable_waiters.take_all());
-        wakers
+        self.wakers().collect()
+    }
+
+    /// Of all that wait.
+    pub(crate) fn wakers(&self) -> impl Iterator<Item = Waker> {
+        let all = self
+            .written_waiters
+            .waiting
+            .iter()
+            .chain(&self.durable_waiters.waiting);
+        all.map(|waiter| waiter.waker.clone())
     }
 
     pub(crate) fn check_invariants(&self) {

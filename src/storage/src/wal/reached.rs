@@ -3,6 +3,9 @@
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll};
+use std::time::Duration;
+
+use tailwater_shards::timeout;
 
 use super::{Ticket, Wal};
 use crate::error::StorageError;
@@ -19,6 +22,9 @@ pub struct Reached {
 }
 
 impl Reached {
+    /// A task that waits is woken at least so often, for nothing: a deadline further ahead needs no timer yet.
+    pub const REMINDER: Duration = Duration::from_secs(1);
+
     pub(super) fn new(wal: &Rc<Wal>, ticket: Ticket, durable: bool) -> Self {
         Self {
             wal: Rc::clone(wal),
@@ -45,6 +51,9 @@ impl Future for Reached {
             if self.wal.stopped.get() {
                 return Poll::Ready(Err(StorageError::ShuttingDown));
             }
+            if waiters.is_empty() {
+                self.wal.bells.waiting.notify_one();
+            }
             waiters.register(self.ticket, self.id, cx.waker())
         };
         self.id = Some(id);
@@ -59,6 +68,22 @@ impl Drop for Reached {
             match self.durable {
                 true => progress.durable_waiters.forget(self.ticket, id),
                 false => progress.written_waiters.forget(self.ticket, id),
+            }
+        }
+    }
+}
+
+impl Wal {
+    /// Upholds [`Reached::REMINDER`]: one timer in place of one for each request.
+    pub(super) async fn remind(self: Rc<Self>) {
+        while !self.stopped.get() {
+            let wakers: Vec<_> = self.progress.borrow().wakers().collect();
+            if wakers.is_empty() {
+                self.bells.waiting.notified().await;
+            }
+            wakers.into_iter().for_each(std::task::Waker::wake);
+            if !self.stopped.get() {
+                let _is_due = timeout(Reached::REMINDER, self.bells.ended.notified()).await;
             }
         }
     }

@@ -10,7 +10,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use tailwater_shards::{Instant, now};
+use tailwater_shards::{Instant, now, poll_began};
 
 /// From the beginning of one commit to that of the next.
 const SPACING: Duration = Duration::from_micros(500);
@@ -90,7 +90,7 @@ impl Spacing {
 
     /// A commit that was begun then has come through.
     pub(super) fn came_through(&self, began: Instant) {
-        let at = now();
+        let at = poll_began();
         let mut window = self.window.get();
         window.commits += 1;
         let took = at - began;

@@ -3,10 +3,10 @@
 //! Kept for whoever waited for one and asks afterwards where the time went. Bounded: the last
 //! [`COMMITS_MAX`]; who asks for one that is gone, or has not come that far, is told so by zeros.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 
-use tailwater_shards::{Instant, now};
+use tailwater_shards::{Instant, poll_began};
 
 /// Many more than are on their way at once.
 const COMMITS_MAX: usize = 256;
@@ -33,6 +33,8 @@ struct Entry {
 pub(super) struct Times {
     /// By ascending id and ticket.
     entries: RefCell<VecDeque<Entry>>,
+    /// The last durable one that was asked for: all its requests ask.
+    last: Cell<(u64, CommitTimes)>,
 }
 
 impl Times {
@@ -60,7 +62,7 @@ impl Times {
 
     /// The commit and all before it are durable.
     pub(super) fn durable(&self, id: u64) {
-        self.change(id, |times| times.durable_ns = now().as_nanos());
+        self.change(id, |times| times.durable_ns = poll_began().as_nanos());
     }
 
     fn change(&self, id: u64, change: impl FnOnce(&mut CommitTimes)) {
@@ -72,6 +74,9 @@ impl Times {
 
     /// Those of the commit that held the ticket.
     pub(super) fn of(&self, ticket: u64) -> CommitTimes {
+        if self.last.get().0 == ticket {
+            return self.last.get().1;
+        }
         let entries = self.entries.borrow();
         // It is among the last few.
         let before = entries.iter().rposition(|entry| entry.completes < ticket);
@@ -79,6 +84,10 @@ impl Times {
         // Of one before the first that is kept nothing is known.
         let is_known = at > 0 || entries.len() < COMMITS_MAX;
         let entry = entries.get(at).filter(|_| is_known);
-        entry.map_or_else(CommitTimes::default, |entry| entry.times)
+        let times = entry.map_or_else(CommitTimes::default, |entry| entry.times);
+        if times.durable_ns > 0 {
+            self.last.set((ticket, times));
+        }
+        times
     }
 }

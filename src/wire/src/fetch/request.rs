@@ -4,7 +4,7 @@ use bytes::Bytes;
 use kafka_protocol::protocol::StrBytes;
 
 use crate::error::WireError;
-use crate::primitives::{Lengths, Reader, TopicRef, sliced, topic};
+use crate::primitives::{Lengths, Reader, TopicRef, topic};
 use crate::skim::decoded_bytes_max;
 
 /// A fetch request. Its strings are slices of the frame: what is to outlive the request is copied.
@@ -138,7 +138,7 @@ impl FetchRequest {
             Vec::new()
         };
         let rack_id = if version >= 11 {
-            sliced(body, reader.str(layout.lengths)?)
+            reader.str(layout.lengths, body)?
         } else {
             StrBytes::new()
         };
@@ -171,8 +171,7 @@ impl FetchRequest {
         reader.tagged(|reader, tag| {
             match tag {
                 0 => {
-                    let id = reader.nullable_str(Lengths::Compact)?;
-                    self.cluster_id = id.map(|id| sliced(body, id));
+                    self.cluster_id = reader.nullable_str(Lengths::Compact, body)?;
                 }
                 1 if version >= 15 => {
                     self.replica_id = reader.i32()?;
@@ -195,7 +194,7 @@ fn fetch_topics(
     let count = reader.count(lengths, layout.topic_bytes_min(), size_of::<FetchTopic>())?;
     let mut topics = Vec::with_capacity(count);
     for _ in 0..count {
-        let topic = topic(reader, lengths, by_id, |name| sliced(body, name))?;
+        let topic = topic(reader, lengths, by_id, body)?;
         let count = reader.count(
             lengths,
             layout.partition_bytes_min(),
@@ -245,7 +244,7 @@ fn forgotten_topics(
     )?;
     let mut topics = Vec::with_capacity(count);
     for _ in 0..count {
-        let topic = topic(reader, lengths, by_id, |name| sliced(body, name))?;
+        let topic = topic(reader, lengths, by_id, body)?;
         let count = reader.count(lengths, 4, size_of::<i32>())?;
         let mut partitions = Vec::with_capacity(count);
         for _ in 0..count {

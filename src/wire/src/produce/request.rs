@@ -5,7 +5,7 @@ use kafka_protocol::protocol::StrBytes;
 use smallvec::SmallVec;
 
 use crate::error::WireError;
-use crate::primitives::{Lengths, Reader, TopicRef, sliced, topic};
+use crate::primitives::{Lengths, Reader, TopicRef, topic};
 use crate::skim::decoded_bytes_max;
 
 /// A produce request. Its names and records are slices of the frame, which lives until the last of them
@@ -60,17 +60,30 @@ impl ProduceRequest {
         } + lengths.array_bytes_min()
             + tag_bytes;
         let mut reader = Reader::new(body, decoded_bytes_max(body.len()));
-        let transactional_id = reader.nullable_str(lengths)?;
-        let transactional_id = transactional_id.map(|id| sliced(body, id));
+        let transactional_id = reader.nullable_str(lengths, body)?;
         let acks = reader.i16()?;
         let timeout_ms = reader.i32()?;
         let count = reader.count(lengths, topic_bytes_min, size_of::<ProduceTopic>())?;
         let mut topics = SmallVec::with_capacity(count);
-        for _ in 0..count {
-            let topic = topic(&mut reader, lengths, by_id, |name| sliced(body, name))?;
-            let partitions = partitions(&mut reader, lengths, tag_bytes, body)?;
+        for at in 0..count {
+            let topic = topic(&mut reader, lengths, by_id, body)?;
+            topics.push(ProduceTopic {
+                topic,
+                partitions: SmallVec::new(),
+            });
+            let ProduceTopic { partitions, .. } = topics.get_mut(at).expect("pushed just now");
+            let bytes_min = 4 + lengths.array_bytes_min() + tag_bytes;
+            let count = reader.count(lengths, bytes_min, size_of::<PartitionCost>())?;
+            partitions.reserve_exact(count);
+            for _ in 0..count {
+                let index = reader.i32()?;
+                let records = reader
+                    .nullable_bytes(lengths)?
+                    .map(|records| body.slice_ref(records));
+                reader.skip_tagged(lengths)?;
+                partitions.push(ProducePartition { index, records });
+            }
             reader.skip_tagged(lengths)?;
-            topics.push(ProduceTopic { topic, partitions });
         }
         reader.skip_tagged(lengths)?;
         Ok(ProduceRequest {
@@ -80,24 +93,4 @@ impl ProduceRequest {
             topics,
         })
     }
-}
-
-fn partitions(
-    reader: &mut Reader<'_>,
-    lengths: Lengths,
-    tag_bytes: usize,
-    body: &Bytes,
-) -> Result<SmallVec<[ProducePartition; 1]>, WireError> {
-    let partition_bytes_min = 4 + lengths.array_bytes_min() + tag_bytes;
-    let count = reader.count(lengths, partition_bytes_min, size_of::<PartitionCost>())?;
-    let mut partitions = SmallVec::with_capacity(count);
-    for _ in 0..count {
-        let index = reader.i32()?;
-        let records = reader
-            .nullable_bytes(lengths)?
-            .map(|records| body.slice_ref(records));
-        reader.skip_tagged(lengths)?;
-        partitions.push(ProducePartition { index, records });
-    }
-    Ok(partitions)
 }

@@ -157,10 +157,13 @@ impl ProduceResponse {
 
 impl ProducePartitionResponse {
     fn put(&self, buffer: &mut BytesMut, version: i16, lengths: Lengths) {
-        buffer.put_i32(self.index);
-        buffer.put_i16(self.error_code);
-        buffer.put_i64(self.base_offset);
-        buffer.put_i64(self.log_append_time_ms);
+        let mut fixed = [0; 22];
+        let mut fields = &mut fixed[..];
+        fields.put_i32(self.index);
+        fields.put_i16(self.error_code);
+        fields.put_i64(self.base_offset);
+        fields.put_i64(self.log_append_time_ms);
+        buffer.put_slice(&fixed);
         if version >= 5 {
             buffer.put_i64(self.log_start_offset);
         }

@@ -22,7 +22,10 @@ fn put(shape: &Shape, reader: &mut Reader<'_>, out: &mut BytesMut) {
     match shape {
         Shape::Fixed(bytes) => out.put_slice(reader.take(*bytes).expect(WALKED)),
         Shape::Str { lengths, .. } => {
-            let text = reader.nullable_str(*lengths).expect(WALKED);
+            let text = reader
+                .nullable_str_bytes(*lengths)
+                .expect(WALKED)
+                .map(String::from_utf8_lossy);
             out.put_nullable_str(*lengths, text.as_deref());
         }
         Shape::Bytes { lengths, .. } => match reader.nullable_bytes(*lengths).expect(WALKED) {

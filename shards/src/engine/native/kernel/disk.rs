@@ -113,7 +113,9 @@ impl Call {
                 path: path.as_ptr(),
                 flags: *flags,
             },
-            Work::Wait { .. } | Work::Watch { .. } => unreachable!("sockets are watched"),
+            Work::Wait { .. } | Work::Watch { .. } | Work::Bell(_) => {
+                unreachable!("sockets are watched")
+            }
         }
     }
 

@@ -1,0 +1,178 @@
+//! A socket's small messages in the ring: one receive and one send at most, of [`SMALL_BYTES_MAX`] each.
+//!
+//! The ring holds a reference for each until it has ended; a shutdown of the socket ends both. A send that
+//! succeeds wakes nobody.
+//!
+//! [`SMALL_BYTES_MAX`]: crate::net::SMALL_BYTES_MAX
+
+use std::cell::{Cell, RefCell};
+use std::future::poll_fn;
+use std::io;
+use std::os::fd::{AsRawFd, RawFd};
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+
+use bytes::{Buf, Bytes};
+
+use super::{Socket, Wait};
+use crate::engine::native::kernel::uring::Ring;
+
+/// Room for an answer that an idle socket keeps.
+const KEPT_BYTES_MAX: usize = 128;
+
+/// See the module.
+pub(in crate::engine::native) struct InRing {
+    socket: Socket,
+    receive: Direction,
+    send: Direction,
+}
+
+#[derive(Default)]
+struct Direction {
+    step: Cell<Step>,
+    bytes: RefCell<Vec<u8>>,
+    waker: RefCell<Option<Waker>>,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Step {
+    #[default]
+    Idle,
+    InRing,
+    /// A receive has ended, and its bytes wait for the reader.
+    Received,
+    /// A send has found the socket full, and a task sends the rest.
+    Stalled,
+    /// With this number, for ever.
+    Failed(i32),
+}
+
+impl Direction {
+    fn wait<T>(&self, cx: &Context<'_>) -> Poll<T> {
+        self.waker
+            .borrow_mut()
+            .get_or_insert_with(|| cx.waker().clone())
+            .clone_from(cx.waker());
+        Poll::Pending
+    }
+
+    fn end(&self, step: Step) {
+        self.step.set(step);
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
+        }
+    }
+}
+
+impl InRing {
+    /// `None` without a ring.
+    pub(super) fn of(socket: &Socket) -> Option<Rc<Self>> {
+        socket.operations.kernel().ring()?;
+        let (socket, (receive, send)) = (socket.clone(), Default::default());
+        Some(Rc::new(Self {
+            socket,
+            receive,
+            send,
+        }))
+    }
+
+    fn ring(&self) -> &Ring {
+        self.socket
+            .operations
+            .kernel()
+            .ring()
+            .expect("made only with one")
+    }
+
+    pub(in crate::engine::native) fn fd(&self) -> RawFd {
+        self.socket.fd.as_raw_fd()
+    }
+
+    /// The next bytes. If there are none, the socket itself has to be asked.
+    #[inline]
+    pub(super) fn poll_receive(self: &Rc<Self>, cx: &Context<'_>) -> Poll<io::Result<Vec<u8>>> {
+        match self.receive.step.get() {
+            Step::Failed(errno) => return Poll::Ready(Err(io::Error::from_raw_os_error(errno))),
+            Step::Received => {
+                self.receive.step.set(Step::Idle);
+                return Poll::Ready(Ok(self.receive.bytes.take()));
+            }
+            Step::Idle => {
+                self.receive.step.set(Step::InRing);
+                self.ring().receive(Rc::clone(self));
+            }
+            Step::InRing | Step::Stalled => {}
+        }
+        self.receive.wait(cx)
+    }
+
+    pub(in crate::engine::native) fn received(&self, result: i32, bytes: Vec<u8>) {
+        self.receive.bytes.replace(bytes);
+        self.receive.end(match -result {
+            ..=0 | libc::ENOBUFS | libc::EAGAIN | libc::EINTR => Step::Received,
+            errno => Step::Failed(errno),
+        });
+    }
+
+    /// Sends a copy with the next enter. Only after a flush.
+    pub(super) fn send(self: &Rc<Self>, bufs: &[Bytes], count: usize) {
+        assert!(
+            self.send.step.replace(Step::InRing) == Step::Idle,
+            "one send at a time"
+        );
+        let mut bytes = self.send.bytes.borrow_mut();
+        bytes.reserve_exact(count);
+        bufs.iter().for_each(|buf| bytes.extend_from_slice(buf));
+        // SAFETY: the bytes are this socket's, and nothing touches them before `sent`.
+        unsafe { self.ring().send(Rc::clone(self), &bytes) };
+    }
+
+    pub(in crate::engine::native) fn sent(self: Rc<Self>, result: i32) {
+        let (mut bytes, count) = (self.send.bytes.take(), result.max(0) as usize);
+        if count < bytes.len() {
+            // Also after an error, which the task then meets again. The ring must not wait for room itself: once the
+            // peer has sent its last byte, a thread of the kernel's would do that.
+            self.send.step.set(Step::Stalled);
+            return crate::spawn("send", self.send_rest(Bytes::from(bytes).slice(count..)))
+                .detach();
+        }
+        if bytes.capacity() <= KEPT_BYTES_MAX {
+            bytes.clear();
+            self.send.bytes.replace(bytes);
+        }
+        self.send.end(Step::Idle);
+    }
+
+    async fn send_rest(self: Rc<Self>, mut rest: Bytes) {
+        let room = Wait::default();
+        while !rest.is_empty() {
+            match poll_fn(|cx| room.poll_send(&self.socket, cx, std::slice::from_ref(&rest))).await
+            {
+                Ok(count) => rest.advance(count),
+                Err(error) => {
+                    return self
+                        .send
+                        .end(Step::Failed(error.raw_os_error().unwrap_or(libc::EIO)));
+                }
+            }
+        }
+        self.send.end(Step::Idle);
+    }
+
+    /// Has the kernel send now what would wait for the next enter.
+    pub(super) fn hurry(&self) {
+        if self.send.step.get() == Step::InRing {
+            self.socket.operations.kernel().enter_without_waiting();
+            self.socket.operations.reap();
+        }
+    }
+
+    pub(super) fn poll_flush(&self, cx: &Context<'_>) -> Poll<io::Result<()>> {
+        self.hurry();
+        match self.send.step.get() {
+            Step::Idle => Poll::Ready(Ok(())),
+            Step::Failed(errno) => Poll::Ready(Err(io::Error::from_raw_os_error(errno))),
+            _ => self.send.wait(cx),
+        }
+    }
+}
