@@ -8,9 +8,8 @@ use crate::config::{
 };
 use crate::coordinator::{INTERNAL_TOPICS, internal_topic};
 use crate::metadata::{
-    Controller, CreatePartitions, CreateTopic, CreateTopicOutcome, DeletedTopic, SecurityReply,
-    SecurityRequest, TopicKey, broker_scope, check_topic_name, fresh_topic_id,
-    unexpected_broker_id, unknown_resource,
+    Controller, CreatePartitions, CreateTopic, CreateTopicOutcome, DeletedTopic, TopicKey,
+    broker_scope, check_topic_name, fresh_topic_id, unexpected_broker_id, unknown_resource,
 };
 use crate::reach::Reach;
 use crate::shadow;
@@ -24,13 +23,6 @@ impl Broker {
     /// Whether anybody has a quota.
     pub fn has_quotas(&self) -> bool {
         !self.inner.image.borrow().security().quotas.is_empty()
-    }
-
-    /// Changes what is known of users: durable, and in force on every shard, when it answers.
-    pub async fn secure(&self, request: SecurityRequest) -> Result<SecurityReply, BrokerError> {
-        self.inner
-            .control(|controller| controller.secure(request))
-            .await
     }
 }
 

@@ -1,6 +1,7 @@
 //! What can go wrong here, with its facts, and what Kafka calls it.
 
 use crate::error_code as code;
+use crate::metadata::SecurityRefusal;
 use std::sync::Arc;
 use tailwater_storage::{ReadError, StorageError};
 use tailwater_transaction::TransactionError;
@@ -196,6 +197,9 @@ pub enum BrokerError {
     /// Whoever asks may not do that with the cluster.
     #[error("Cluster authorization failed.")]
     ClusterDenied,
+    /// A change of users or their rights that is refused.
+    #[error(transparent)]
+    Security(#[from] SecurityRefusal),
     /// The request's own timeout ended first.
     #[error("The request timed out.")]
     RequestTimedOut,
@@ -283,6 +287,7 @@ impl BrokerError {
             Self::InvalidProducerEpoch { .. } => code::INVALID_PRODUCER_EPOCH,
             Self::InvalidTxnState(_) => code::INVALID_TXN_STATE,
             Self::Transaction(error) => error.code(),
+            Self::Security(refusal) => refusal.code(),
             Self::FencedByCoordinator => code::INVALID_PRODUCER_EPOCH,
             Self::NotVerified(_) => code::NOT_ENOUGH_REPLICAS,
             Self::TransactionCoordinatorFenced { .. } => code::TRANSACTION_COORDINATOR_FENCED,

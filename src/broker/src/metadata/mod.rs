@@ -16,12 +16,10 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 pub(crate) use change::Change;
+pub use controller::{AlteredCredentials, Refusable, SecurityRefusal, SourceTopic, Upsertion};
 pub(crate) use controller::{
-    Controller, PRODUCER_ID_BLOCK, PRODUCER_IDS_OF_GENERATION, ShadowRequest, broker_scope,
-    unexpected_broker_id, unknown_resource,
-};
-pub use controller::{
-    Refusable, SecurityRefusal, SecurityReply, SecurityRequest, SourceTopic, Upsertion,
+    Controller, PRODUCER_ID_BLOCK, PRODUCER_IDS_OF_GENERATION, broker_scope, unexpected_broker_id,
+    unknown_resource,
 };
 pub use image::{MetadataImage, Topic};
 pub use origin::{Handover, Origin, Phase, SOURCE_CONFIG};

@@ -14,7 +14,7 @@ pub use self::replica::Replica;
 use crate::BrokerError;
 use crate::broker::{Broker, Inner};
 use crate::config::{SET, alter_topic};
-use crate::metadata::{ShadowRequest, SourceTopic, fresh_topic_id};
+use crate::metadata::{Change, Controller, SourceTopic, fresh_topic_id};
 
 impl Broker {
     /// Makes the shadow of a topic, or gives it the source's partitions and configurations; durably, on all shards.
@@ -22,7 +22,7 @@ impl Broker {
     /// # Errors
     /// `TopicAlreadyExists` if the name is not that of this topic's shadow; too many partitions.
     pub async fn follow(&self, topic: SourceTopic) -> Result<(), BrokerError> {
-        ask(&self.inner, ShadowRequest::Follow(topic)).await
+        ask(&self.inner, |it| it.follow(topic, fresh_topic_id)).await
     }
 
     /// Deletes a topic, unless its promotion has begun.
@@ -30,7 +30,7 @@ impl Broker {
     /// # Errors
     /// The broker stops.
     pub async fn delete_shadow(&self, id: Uuid) -> Result<(), BrokerError> {
-        ask(&self.inner, ShadowRequest::Delete(id)).await
+        ask(&self.inner, move |it| Ok(it.delete_shadow(id))).await
     }
 
     /// Tells clients of shadows these leader epochs from now on. Batches of an epoch are taken only after this.
@@ -44,7 +44,7 @@ impl Broker {
         if epochs.is_empty() {
             return Ok(());
         }
-        ask(&self.inner, ShadowRequest::RaiseEpochs(epochs)).await
+        ask(&self.inner, move |it| Ok(it.raise_epochs(&epochs))).await
     }
 
     /// Those of a source's configurations that a topic can have here, and the others as `NAME=VALUE`.
@@ -55,11 +55,8 @@ impl Broker {
         let settings = self.inner.settings();
         let (mut overrides, mut left_out) = (BTreeMap::new(), Vec::new());
         for (name, value) in configs {
-            match alter_topic(
-                &overrides,
-                &[(name.clone(), SET, Some(value.clone()))],
-                &settings,
-            ) {
+            let set = (name.clone(), SET, Some(value.clone()));
+            match alter_topic(&overrides, &[set], &settings) {
                 Ok(more) => overrides = more,
                 Err(_) => left_out.push(format!("{name}={value}")),
             }
@@ -68,8 +65,14 @@ impl Broker {
     }
 }
 
-async fn ask(broker: &Inner, request: ShadowRequest) -> Result<(), BrokerError> {
-    broker
-        .control(|controller| controller.shadow(request, &mut fresh_topic_id))
-        .await?
+/// Has the controller make the changes that `decide` comes to.
+async fn ask(
+    broker: &Inner,
+    decide: impl FnOnce(&Controller) -> Result<Vec<Change>, BrokerError> + Send + 'static,
+) -> Result<(), BrokerError> {
+    let decide = |it: &mut Controller| match decide(it) {
+        Ok(changes) => it.take_all(Ok(()), changes),
+        Err(error) => it.take_all(Err(error), Vec::new()),
+    };
+    broker.control(decide).await?
 }

@@ -15,9 +15,7 @@ use crate::config::{
     ConfigChange, ConfigEntry, ConfigSource, ConfigType, DELETE, Listing, ResourceKind,
 };
 use crate::messages::{ShardReply, ShardRequest};
-use crate::metadata::{
-    Handover, MetadataImage, PRODUCER_IDS_OF_GENERATION, SOURCE_CONFIG, ShadowRequest, Topic,
-};
+use crate::metadata::{Handover, MetadataImage, PRODUCER_IDS_OF_GENERATION, SOURCE_CONFIG, Topic};
 use crate::partition::Partition;
 
 /// How long a shard waits for truncations and for room in its WAL; then the promotion has timed out.
@@ -53,7 +51,7 @@ pub(crate) fn to_promote(image: &MetadataImage, change: &ConfigChange) -> Option
 
 /// See the module.
 pub(crate) async fn promote(broker: &Rc<Inner>, id: Uuid) -> Result<(), BrokerError> {
-    ask(broker, ShadowRequest::BeginPromotion(id)).await?;
+    ask(broker, move |it| Ok(it.begin_promotion(id))).await?;
     let turn = broker.disk_asks.acquire(1).await;
     let asked =
         (0..broker.shards).map(|shard| broker.call(ShardId(shard), ShardRequest::HandOver(id)));
@@ -67,7 +65,10 @@ pub(crate) async fn promote(broker: &Rc<Inner>, id: Uuid) -> Result<(), BrokerEr
     drop(turn);
     all.sort_unstable_by_key(|(partition, _)| *partition);
     let handovers = all.into_iter().map(|(_, handover)| handover).collect();
-    ask(broker, ShadowRequest::EndPromotion(id, handovers)).await
+    ask(broker, move |it| {
+        Ok(Vec::from_iter(it.end_promotion(id, handovers)))
+    })
+    .await
 }
 
 /// The second step, for the partitions of this shard.

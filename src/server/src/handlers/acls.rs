@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tailwater_broker::error_code::{
-    CLUSTER_AUTHORIZATION_FAILED, INVALID_REQUEST, NONE, SECURITY_DISABLED, UNKNOWN_SERVER_ERROR,
+    CLUSTER_AUTHORIZATION_FAILED, INVALID_REQUEST, NONE, SECURITY_DISABLED,
 };
-use tailwater_broker::metadata::{SecurityReply, SecurityRequest};
 use tailwater_security::{
     Acl, AclFilter, Is, NamePattern, Numbered, Operation, Permission, ResourceType, Wanted,
 };
+use tailwater_wire::Response;
 use tailwater_wire::messages::create_acls_request::AclCreation;
 use tailwater_wire::messages::create_acls_response::AclCreationResult;
 use tailwater_wire::messages::delete_acls_request::DeleteAclsFilter;
@@ -21,9 +21,9 @@ use tailwater_wire::messages::{
     CreateAclsRequest, CreateAclsResponse, DeleteAclsRequest, DeleteAclsResponse,
     DescribeAclsRequest, DescribeAclsResponse,
 };
-use tailwater_wire::{Response, StrBytes};
 
 use super::common::text;
+use super::groups::owned_option;
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
@@ -44,10 +44,6 @@ fn refusal(shard: &Shard, context: &RequestContext, operation: Operation) -> Opt
         false => Some(DISABLED),
         true => (!authorizer.may_cluster(operation)).then_some(DENIED),
     }
-}
-
-fn owned(text: Option<&StrBytes>) -> Option<Arc<str>> {
-    text.map(|text| Arc::from(&**text))
 }
 
 pub(crate) fn describe(
@@ -107,9 +103,9 @@ fn read_filter(filter: &DeleteAclsFilter) -> Option<AclFilter> {
     Some(AclFilter {
         resource: Is::from_code(filter.resource_type_filter)?,
         pattern: Wanted::from_code(filter.pattern_type_filter)?,
-        name: owned(filter.resource_name_filter.as_ref()),
-        principal: owned(filter.principal_filter.as_ref()),
-        host: owned(filter.host_filter.as_ref()),
+        name: owned_option(filter.resource_name_filter.as_ref()),
+        principal: owned_option(filter.principal_filter.as_ref()),
+        host: owned_option(filter.host_filter.as_ref()),
         operation: Is::from_code(filter.operation)?,
         permission: Is::from_code(filter.permission_type)?,
     })
@@ -136,14 +132,8 @@ pub(crate) async fn create(
     }
     let read: Vec<Result<Acl, String>> = request.creations.iter().map(read_acl).collect();
     let acls = read.iter().filter_map(|acl| acl.as_ref().ok()).cloned();
-    let created = shard
-        .broker
-        .secure(SecurityRequest::CreateAcls(acls.collect()))
-        .await;
-    let outcome = match created {
-        Ok(SecurityReply::AclsCreated(Ok(()))) => (NONE, String::new()),
-        Ok(SecurityReply::AclsCreated(Err(error))) => (error.code(), error.to_string()),
-        Ok(_) => (UNKNOWN_SERVER_ERROR, String::new()),
+    let outcome = match shard.broker.create_acls(acls.collect()).await {
+        Ok(()) => (NONE, String::new()),
         Err(error) => (error.code(), error.to_string()),
     };
     let results = read.into_iter().map(|read| match read {
@@ -211,19 +201,13 @@ pub(crate) async fn delete(
     }
     let read: Vec<Option<AclFilter>> = request.filters.iter().map(read_filter).collect();
     let filters = read.iter().flatten().cloned().collect();
-    let deleted = match shard
-        .broker
-        .secure(SecurityRequest::DeleteAcls(filters))
-        .await
-    {
-        Ok(SecurityReply::AclsDeleted(deleted)) => deleted,
-        Ok(_) => Vec::new(),
+    let mut deleted = match shard.broker.delete_acls(filters).await {
+        Ok(deleted) => deleted.into_iter(),
         Err(error) => {
             let refused = refused(error.code(), &error.to_string());
             return response(vec![refused; request.filters.len()]);
         }
     };
-    let mut deleted = deleted.into_iter();
     let results = read.into_iter().map(|read| match read {
         None => refused(UNKNOWN.0, UNKNOWN.1),
         Some(_) => {

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use tailwater_broker::error_code::{
     CLUSTER_AUTHORIZATION_FAILED, INVALID_REQUEST, NONE, UNSUPPORTED_VERSION,
 };
-use tailwater_broker::metadata::{SecurityReply, SecurityRequest};
 use tailwater_security::{Entity, EntityName, Operation};
 use tailwater_wire::messages::alter_client_quotas_request::EntityData as AlteredPart;
 use tailwater_wire::messages::alter_client_quotas_response::{
@@ -188,17 +187,7 @@ pub(crate) async fn alter(
     let validate_only = request.validate_only;
     let altered = match alterations.is_empty() {
         true => Ok(Vec::new()),
-        false => {
-            let alter = SecurityRequest::AlterQuotas {
-                alterations,
-                validate_only,
-            };
-            match shard.broker.secure(alter).await {
-                Ok(SecurityReply::QuotasAltered(altered)) => Ok(altered),
-                Ok(other) => unreachable!("the reply belongs to the request: {other:?}"),
-                Err(error) => Err(error),
-            }
-        }
+        false => shard.broker.alter_quotas(alterations, validate_only).await,
     };
     let mut altered = altered.map(Vec::into_iter);
     let entries = request.entries.into_iter().zip(read).map(|(entry, read)| {

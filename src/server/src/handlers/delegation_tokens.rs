@@ -6,7 +6,6 @@ use tailwater_broker::error_code::{
     DELEGATION_TOKEN_AUTH_DISABLED, DELEGATION_TOKEN_AUTHORIZATION_FAILED,
     DELEGATION_TOKEN_NOT_FOUND, DELEGATION_TOKEN_REQUEST_NOT_ALLOWED, INVALID_PRINCIPAL_TYPE, NONE,
 };
-use tailwater_broker::metadata::{SecurityReply, SecurityRequest};
 use tailwater_security::{Operation, ResourceType, Token, same_secret};
 use tailwater_shards::{aside, random_uuid, wall_clock_ms};
 use tailwater_wire::messages::describe_delegation_token_response::{
@@ -25,9 +24,9 @@ use crate::identity::kafka_uuid;
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
-/// What stands for a time in an answer without one.
 /// From this version on an answer says who asked for a token (KIP-373).
 const REQUESTER_FROM: i16 = 3;
+/// What stands for a time in an answer without one.
 const NO_TIME: i64 = -1;
 
 /// Whether whoever asks may have to do with tokens: not with a token, and not as nobody.
@@ -114,14 +113,8 @@ pub(crate) async fn create(
         .with_max_timestamp_ms(token.max_ms)
         .with_token_id(text(&*token.id))
         .with_hmac(hmac.into());
-    match shard
-        .broker
-        .secure(SecurityRequest::CreateToken(token))
-        .await
-    {
-        Ok(SecurityReply::Token(Ok(_))) => Response::CreateDelegationToken(answer),
-        Ok(SecurityReply::Token(Err(error))) => refused(error.code()),
-        Ok(other) => unreachable!("the reply belongs to the request: {other:?}"),
+    match shard.broker.create_token(token).await {
+        Ok(()) => Response::CreateDelegationToken(answer),
         Err(error) => refused(error.code()),
     }
 }
@@ -151,16 +144,12 @@ async fn change(
     let Some(id) = found.await else {
         return (DELEGATION_TOKEN_NOT_FOUND, NO_TIME);
     };
-    let moving = SecurityRequest::MoveToken {
-        id,
-        principal: Arc::clone(context.session.access.principal().full()),
-        period_ms,
-        now_ms: wall_clock_ms(),
-    };
-    match shard.broker.secure(moving).await {
-        Ok(SecurityReply::Token(Ok(ends_ms))) => (NONE, ends_ms),
-        Ok(SecurityReply::Token(Err(error))) => (error.code(), NO_TIME),
-        Ok(other) => unreachable!("the reply belongs to the request: {other:?}"),
+    let principal = Arc::clone(context.session.access.principal().full());
+    let moved = shard
+        .broker
+        .move_token(id, principal, period_ms, wall_clock_ms());
+    match moved.await {
+        Ok(ends_ms) => (NONE, ends_ms),
         Err(error) => (error.code(), NO_TIME),
     }
 }

@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tailwater_broker::error_code::{
-    CLUSTER_AUTHORIZATION_FAILED, DUPLICATE_RESOURCE, NONE, RESOURCE_NOT_FOUND,
+    CLUSTER_AUTHORIZATION_FAILED, DUPLICATE_RESOURCE, RESOURCE_NOT_FOUND,
 };
-use tailwater_broker::metadata::{SecurityReply, SecurityRequest, Upsertion};
+use tailwater_broker::metadata::Upsertion;
+use tailwater_broker::{BrokerError, code_of};
 use tailwater_security::Operation;
 use tailwater_wire::Response;
 use tailwater_wire::messages::alter_user_scram_credentials_response::AlterUserScramCredentialsResult;
@@ -19,7 +20,7 @@ use tailwater_wire::messages::{
     DescribeUserScramCredentialsRequest, DescribeUserScramCredentialsResponse,
 };
 
-use super::common::text;
+use super::common::{message, text};
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
@@ -95,38 +96,26 @@ pub(crate) async fn alter(
     let names = deletions.iter().map(|(name, _)| name);
     let names = names.chain(upsertions.iter().map(|own| &own.user)).cloned();
     let names: BTreeSet<Arc<str>> = names.collect();
-    let all = |code: i16, sentence: &str| -> Vec<(Arc<str>, i16, Option<String>)> {
-        let names = names.iter().cloned();
-        names
-            .map(|name| (name, code, Some(sentence.to_owned())))
-            .collect()
+    let altered = match context.authorizer(shard).may_cluster(Operation::Alter) {
+        true => shard.broker.alter_credentials(deletions, upsertions).await,
+        false => Err(BrokerError::ClusterDenied),
     };
-    let results = if context.authorizer(shard).may_cluster(Operation::Alter) {
-        let request = SecurityRequest::AlterCredentials(deletions, upsertions);
-        match shard.broker.secure(request).await {
-            Ok(SecurityReply::CredentialsAltered(altered)) => {
-                let altered = altered.into_iter();
-                let told = altered.map(|(user, outcome)| match outcome {
-                    Ok(()) => (user, NONE, None),
-                    Err(error) => (user, error.code(), Some(error.to_string())),
-                });
-                told.collect()
-            }
-            Ok(other) => unreachable!("the reply belongs to the request: {other:?}"),
-            Err(error) => all(error.code(), &error.to_string()),
-        }
-    } else {
-        all(
-            CLUSTER_AUTHORIZATION_FAILED,
-            "Cluster authorization failed.",
-        )
-    };
-    let results = results.into_iter().map(|(user, code, sentence)| {
+    let result = |user: Arc<str>, outcome: Result<(), BrokerError>| {
         AlterUserScramCredentialsResult::default()
             .with_user(text(&*user))
-            .with_error_code(code)
-            .with_error_message(sentence.map(text))
-    });
+            .with_error_code(code_of(&outcome))
+            .with_error_message(message(&outcome))
+    };
+    let results = match altered {
+        Ok(altered) => altered
+            .into_iter()
+            .map(|(user, outcome)| result(user, outcome.map_err(Into::into)))
+            .collect(),
+        Err(error) => names
+            .into_iter()
+            .map(|user| result(user, Err(error.clone())))
+            .collect(),
+    };
     let response = AlterUserScramCredentialsResponse::default();
-    Response::AlterUserScramCredentials(response.with_results(results.collect()))
+    Response::AlterUserScramCredentials(response.with_results(results))
 }

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use tailwater_broker::metadata::{SecurityReply, SecurityRequest, Upsertion};
+use tailwater_broker::metadata::Upsertion;
 use tailwater_broker::{Broker, BrokerError};
 use tailwater_security::tls::Secret;
 use tailwater_security::{ITERATIONS_GOOD, Scram, random_bytes};
@@ -52,15 +52,9 @@ pub(crate) async fn let_in_first(broker: &Broker, user: &FirstUser) -> Result<()
             salt,
         };
         // As in Kafka, a request changes a user once.
-        let asked = SecurityRequest::AlterCredentials(Vec::new(), vec![upsertion]);
-        match broker.secure(asked).await {
-            Ok(SecurityReply::CredentialsAltered(altered)) => {
-                if let Some(refused) = altered.into_iter().find_map(|(_, altered)| altered.err()) {
-                    return Err(refuse(refused.to_string()));
-                }
-            }
-            Ok(other) => unreachable!("the reply belongs to the request: {other:?}"),
-            Err(error) => return Err(refuse(error.to_string())),
+        let altered = broker.alter_credentials(Vec::new(), vec![upsertion]).await;
+        for (_, outcome) in altered.map_err(|error| refuse(error.to_string()))? {
+            outcome.map_err(|refused| refuse(refused.to_string()))?;
         }
     }
     Ok(())
@@ -170,7 +164,7 @@ async fn sweep(broker: &Broker, swept: &mut Instant) {
     let at = wall_clock_ms();
     let mut tokens = image.security().tokens.values();
     if tokens.any(|token| token.has_expired(at))
-        && let Err(error) = broker.secure(SecurityRequest::SweepTokens(at)).await
+        && let Err(error) = broker.sweep_tokens(at).await
     {
         tracing::warn!("delegation tokens whose time is up are still there: {error}");
     }

@@ -20,8 +20,7 @@ use super::state::MetadataState;
 use crate::BrokerError;
 use crate::nodes::Nodes;
 pub(crate) use configs::{broker_scope, unexpected_broker_id, unknown_resource};
-pub use security::{Refusable, SecurityRefusal, SecurityReply, SecurityRequest, Upsertion};
-pub(crate) use shadow::ShadowRequest;
+pub use security::{AlteredCredentials, Refusable, SecurityRefusal, Upsertion};
 pub use shadow::SourceTopic;
 use tailwater_shards::planted::{self, Planted};
 use uuid::Uuid;
@@ -94,17 +93,15 @@ impl Controller {
         let first = self.state.next_producer_id().max(self.first_producer_id());
         let Some(end) = first.checked_add(PRODUCER_ID_BLOCK) else {
             let detail = "all producer ids were granted".to_owned();
-            return Decision {
-                outcomes: Err(BrokerError::Unexpected { detail }),
-                changes: Vec::new(),
-            };
+            return self.take_all(Err(BrokerError::Unexpected { detail }), Vec::new());
         };
-        let change = Change::GrantProducerIds { end };
-        self.take(&change);
-        Decision {
-            outcomes: Ok(first),
-            changes: vec![change],
-        }
+        self.take_all(Ok(first), vec![Change::GrantProducerIds { end }])
+    }
+
+    /// Takes changes into the state, and decides for them.
+    pub(crate) fn take_all<T>(&mut self, outcomes: T, changes: Vec<Change>) -> Decision<T> {
+        changes.iter().for_each(|change| self.take(change));
+        Decision { outcomes, changes }
     }
 
     /// Takes a change into the state.

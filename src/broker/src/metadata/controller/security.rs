@@ -8,10 +8,11 @@ use tailwater_security::{
     random_bytes,
 };
 
-use super::{Controller, Decision};
+use super::Controller;
 use crate::error_code as code;
 use crate::metadata::change::Change;
-use crate::metadata::security::{Quotas, SecurityChange};
+use crate::metadata::security::{Quotas, Security, SecurityChange};
+use crate::{Broker, BrokerError};
 
 /// Access rights that are kept; each takes some 200 bytes on every start's way to memory.
 const ACLS_MAX: usize = 500_000;
@@ -51,39 +52,6 @@ impl std::fmt::Debug for Upsertion {
 
 /// An entity, and its quotas by Kafka's names; none takes one away.
 pub(crate) type QuotaAlteration = (Entity, Vec<(String, Option<f64>)>);
-
-/// What can be asked for.
-#[derive(Clone, Debug)]
-pub enum SecurityRequest {
-    /// Take these entries in.
-    CreateAcls(Vec<Acl>),
-    /// Take out what each filter picks.
-    DeleteAcls(Vec<AclFilter>),
-    /// Change credentials: users and mechanisms to forget, and those to set.
-    AlterCredentials(Vec<(Arc<str>, i8)>, Vec<Upsertion>),
-    /// Change quotas; none takes one away.
-    AlterQuotas {
-        /// Of each entity.
-        alterations: Vec<QuotaAlteration>,
-        /// Only say what would come of it.
-        validate_only: bool,
-    },
-    /// A fresh delegation token.
-    CreateToken(Token),
-    /// Move a token's end, for somebody who may.
-    MoveToken {
-        /// The token's id.
-        id: Arc<str>,
-        /// Who wants it.
-        principal: Arc<str>,
-        /// From now on, in ms; negative ends it at once.
-        period_ms: i64,
-        /// Unix time in ms.
-        now_ms: i64,
-    },
-    /// Forget tokens whose time is up; Unix time in ms.
-    SweepTokens(i64),
-}
 
 /// Why something is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -129,91 +97,119 @@ impl SecurityRefusal {
 /// One outcome.
 pub type Refusable<T> = Result<T, SecurityRefusal>;
 
-/// What is answered.
-#[derive(Debug)]
-pub enum SecurityReply {
-    /// Whether all entries are there now.
-    AclsCreated(Refusable<()>),
-    /// What each filter took out.
-    AclsDeleted(Vec<Vec<Acl>>),
-    /// Of each user.
-    CredentialsAltered(Vec<(Arc<str>, Refusable<()>)>),
-    /// Of each entity, in order.
-    QuotasAltered(Vec<Refusable<()>>),
-    /// When the token ends, Unix time in ms.
-    Token(Refusable<i64>),
+/// What became of each user's credentials.
+pub type AlteredCredentials = Vec<(Arc<str>, Refusable<()>)>;
+
+/// What a decision adds its changes to.
+type Changes = Vec<SecurityChange>;
+
+/// Each change of what is known of users is durable, and in force on every shard, when it is answered.
+impl Broker {
+    /// Takes these entries in, all or none.
+    pub async fn create_acls(&self, acls: Vec<Acl>) -> Result<(), BrokerError> {
+        Ok(self
+            .secure(|it, changes| it.create_acls(acls, changes))
+            .await??)
+    }
+
+    /// Takes out what each filter picks, and returns that.
+    pub async fn delete_acls(&self, filters: Vec<AclFilter>) -> Result<Vec<Vec<Acl>>, BrokerError> {
+        self.secure(move |it, changes| it.delete_acls(&filters, changes))
+            .await
+    }
+
+    /// Forgets the credentials of some users and mechanisms, and sets others.
+    pub async fn alter_credentials(
+        &self,
+        deletions: Vec<(Arc<str>, i8)>,
+        upsertions: Vec<Upsertion>,
+    ) -> Result<AlteredCredentials, BrokerError> {
+        self.secure(|it, changes| it.alter_credentials(deletions, upsertions, changes))
+            .await
+    }
+
+    /// Changes quotas; an outcome for each entity, in order.
+    pub async fn alter_quotas(
+        &self,
+        alterations: Vec<QuotaAlteration>,
+        validate_only: bool,
+    ) -> Result<Vec<Refusable<()>>, BrokerError> {
+        let decide = move |it: &Controller, changes: &mut Changes| {
+            let altered = alterations.into_iter().map(|(entity, quotas)| {
+                let change = it.alter_quotas(&entity, quotas)?;
+                changes.extend(change.filter(|_| !validate_only));
+                Ok(())
+            });
+            altered.collect()
+        };
+        self.secure(decide).await
+    }
+
+    /// Keeps a fresh delegation token.
+    pub async fn create_token(&self, token: Token) -> Result<(), BrokerError> {
+        Ok(self
+            .secure(|it, changes| it.create_token(token, changes))
+            .await??)
+    }
+
+    /// Moves a token's end to `period_ms` after `now_ms`, if `principal` may; a negative period ends the token at
+    /// once. Returns the end, as Unix time in ms.
+    pub async fn move_token(
+        &self,
+        id: Arc<str>,
+        principal: Arc<str>,
+        period_ms: i64,
+        now_ms: i64,
+    ) -> Result<i64, BrokerError> {
+        self.secure(move |it, changes| {
+            let (change, ends_ms) = it.move_token(&id, &principal, period_ms, now_ms)?;
+            changes.push(change);
+            Ok(ends_ms)
+        })
+        .await?
+    }
+
+    /// Forgets tokens whose time is up at that Unix time in ms.
+    pub async fn sweep_tokens(&self, now_ms: i64) -> Result<(), BrokerError> {
+        self.secure(move |it, changes| {
+            let tokens = it.security().tokens.values();
+            let over = tokens.filter(|token| token.has_expired(now_ms));
+            changes.extend(over.map(|token| SecurityChange::RemoveToken(Arc::clone(&token.id))));
+        })
+        .await
+    }
+
+    async fn secure<T: Send + 'static>(
+        &self,
+        decide: impl FnOnce(&Controller, &mut Changes) -> T + Send + 'static,
+    ) -> Result<T, BrokerError> {
+        let decide = |it: &mut Controller| {
+            let mut changes = Vec::new();
+            let outcomes = decide(it, &mut changes);
+            it.take_all(outcomes, changes.into_iter().map(Change::Secure).collect())
+        };
+        self.inner.control(decide).await
+    }
 }
 
 impl Controller {
-    /// Decides.
-    pub(crate) fn secure(&mut self, request: SecurityRequest) -> Decision<SecurityReply> {
-        let mut changes = Vec::new();
-        let outcomes = match request {
-            SecurityRequest::CreateAcls(acls) => {
-                SecurityReply::AclsCreated(self.create_acls(acls, &mut changes))
-            }
-            SecurityRequest::DeleteAcls(filters) => {
-                let acls = &self.state.image().security().acls;
-                let picked = filters.iter().map(|filter| acls.matching(filter));
-                let picked: Vec<Vec<Acl>> = picked.collect();
-                let gone: Vec<&Acl> = picked.iter().flatten().collect();
-                for some in gone.chunks(ACLS_PER_CHANGE) {
-                    let some = some.iter().copied().cloned().collect();
-                    changes.push(SecurityChange::RemoveAcls(some));
-                }
-                SecurityReply::AclsDeleted(picked)
-            }
-            SecurityRequest::AlterCredentials(deletions, upsertions) => {
-                let altered = self.alter_credentials(deletions, upsertions, &mut changes);
-                SecurityReply::CredentialsAltered(altered)
-            }
-            SecurityRequest::AlterQuotas {
-                alterations,
-                validate_only,
-            } => {
-                let altered = alterations.into_iter();
-                let altered = altered.map(|(entity, quotas)| {
-                    let change = self.alter_quotas(&entity, quotas)?;
-                    changes.extend(change.filter(|_| !validate_only));
-                    Ok(())
-                });
-                SecurityReply::QuotasAltered(altered.collect())
-            }
-            SecurityRequest::CreateToken(token) => {
-                let ends = token.expires_ms;
-                let room = self.has_room_for(&token);
-                SecurityReply::Token(room.map(|()| {
-                    changes.push(SecurityChange::SetToken(token));
-                    ends
-                }))
-            }
-            SecurityRequest::MoveToken {
-                id,
-                principal,
-                period_ms,
-                now_ms,
-            } => {
-                let moved = self.move_token(&id, &principal, period_ms, now_ms);
-                SecurityReply::Token(moved.map(|(change, ends)| {
-                    changes.push(change);
-                    ends
-                }))
-            }
-            SecurityRequest::SweepTokens(now_ms) => {
-                let tokens = self.state.image().security().tokens.values();
-                let over = tokens.filter(|token| token.has_expired(now_ms));
-                let over = over.map(|token| SecurityChange::RemoveToken(Arc::clone(&token.id)));
-                changes.extend(over);
-                SecurityReply::Token(Ok(now_ms))
-            }
-        };
-        let changes: Vec<Change> = changes.into_iter().map(Change::Secure).collect();
-        changes.iter().for_each(|change| self.take(change));
-        Decision { outcomes, changes }
+    fn security(&self) -> &Security {
+        self.state.image().security()
     }
 
-    fn create_acls(&self, mut acls: Vec<Acl>, changes: &mut Vec<SecurityChange>) -> Refusable<()> {
-        let known = &self.state.image().security().acls;
+    fn delete_acls(&self, filters: &[AclFilter], changes: &mut Changes) -> Vec<Vec<Acl>> {
+        let acls = &self.security().acls;
+        let picked: Vec<Vec<Acl>> = filters.iter().map(|filter| acls.matching(filter)).collect();
+        let gone: Vec<&Acl> = picked.iter().flatten().collect();
+        for some in gone.chunks(ACLS_PER_CHANGE) {
+            let some = some.iter().copied().cloned().collect();
+            changes.push(SecurityChange::RemoveAcls(some));
+        }
+        picked
+    }
+
+    fn create_acls(&self, mut acls: Vec<Acl>, changes: &mut Changes) -> Refusable<()> {
+        let known = &self.security().acls;
         acls.retain(|acl| !known.contains(acl));
         acls.sort();
         acls.dedup();
@@ -231,9 +227,9 @@ impl Controller {
         &self,
         deletions: Vec<(Arc<str>, i8)>,
         upsertions: Vec<Upsertion>,
-        changes: &mut Vec<SecurityChange>,
-    ) -> Vec<(Arc<str>, Refusable<()>)> {
-        let security = self.state.image().security();
+        changes: &mut Changes,
+    ) -> AlteredCredentials {
+        let security = self.security();
         let mut decided: BTreeMap<Arc<str>, Refusable<SecurityChange>> = BTreeMap::new();
         // A user has one outcome, and one change at most.
         let mut decide = |user: Arc<str>, change: Refusable<SecurityChange>| {
@@ -279,7 +275,7 @@ impl Controller {
         if wanted.salt.len().max(wanted.salted.len()) > SALTED_BYTES_MAX {
             return refuse("Too long a salt or password");
         }
-        let known = &self.state.image().security().credentials;
+        let known = &self.security().credentials;
         let key = (Arc::clone(&wanted.user), mechanism);
         if known.size() >= USERS_MAX && !known.contains_key(&key) {
             return Err(SecurityRefusal::TooMany(format!("{USERS_MAX} credentials")));
@@ -304,7 +300,7 @@ impl Controller {
         entity: &Entity,
         alterations: Vec<(String, Option<f64>)>,
     ) -> Refusable<Option<SecurityChange>> {
-        let known = &self.state.image().security().quotas;
+        let known = &self.security().quotas;
         let before = known.of(entity).cloned().unwrap_or_default();
         let mut quotas: Quotas = before.clone();
         for (name, value) in alterations {
@@ -333,19 +329,22 @@ impl Controller {
         Ok((quotas != before).then(change))
     }
 
-    fn has_room_for(&self, token: &Token) -> Refusable<()> {
-        let tokens = &self.state.image().security().tokens;
+    fn create_token(&self, token: Token, changes: &mut Changes) -> Refusable<()> {
+        let tokens = &self.security().tokens;
         let too_many =
             |most: usize, what: &str| Err(SecurityRefusal::TooMany(format!("{most} {what}")));
         if token.renewers.len() > RENEWERS_MAX {
             return too_many(RENEWERS_MAX, "renewers of a token");
         }
         let own = tokens.values().filter(|other| other.owner == token.owner);
-        match own.count() {
-            TOKENS_OF_USER_MAX.. => too_many(TOKENS_OF_USER_MAX, "tokens of a user"),
-            _ if tokens.size() >= TOKENS_MAX => too_many(TOKENS_MAX, "tokens"),
-            _ => Ok(()),
+        if own.count() >= TOKENS_OF_USER_MAX {
+            return too_many(TOKENS_OF_USER_MAX, "tokens of a user");
         }
+        if tokens.size() >= TOKENS_MAX {
+            return too_many(TOKENS_MAX, "tokens");
+        }
+        changes.push(SecurityChange::SetToken(token));
+        Ok(())
     }
 
     fn move_token(
@@ -355,7 +354,7 @@ impl Controller {
         period_ms: i64,
         now_ms: i64,
     ) -> Refusable<(SecurityChange, i64)> {
-        let token = self.state.image().security().tokens.get(id);
+        let token = self.security().tokens.get(id);
         let mut token = Token::clone(token.ok_or(SecurityRefusal::NoSuchToken)?);
         if !token.is_of(principal) {
             return Err(SecurityRefusal::TokenOfOthers);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tailwater_storage::TopicPartition;
 use uuid::Uuid;
 
-use super::{Controller, Decision, FreshIds};
+use super::Controller;
 use crate::BrokerError;
 use crate::metadata::change::Change;
 use crate::metadata::{
@@ -26,64 +26,28 @@ pub struct SourceTopic {
     pub overrides: BTreeMap<String, String>,
 }
 
-/// What is asked of shadows.
-#[derive(Debug)]
-pub(crate) enum ShadowRequest {
-    /// Make the shadow, or make it like this.
-    Follow(SourceTopic),
-    /// The source has deleted the topic of this shadow.
-    Delete(Uuid),
-    RaiseEpochs(Vec<(TopicPartition, i32)>),
-    BeginPromotion(Uuid),
-    EndPromotion(Uuid, Vec<Handover>),
-}
-
+/// Each returns the changes to make. A request that comes too late for its topic changes nothing.
 impl Controller {
-    /// Decides on a request. One that comes too late for its topic changes nothing.
-    pub(crate) fn shadow(
-        &mut self,
-        request: ShadowRequest,
-        fresh_id: FreshIds<'_>,
-    ) -> Decision<Result<(), BrokerError>> {
-        let changes = match request {
-            ShadowRequest::Follow(topic) => match self.follow(topic, fresh_id) {
-                Ok(changes) => changes,
-                Err(error) => {
-                    return Decision {
-                        outcomes: Err(error),
-                        changes: Vec::new(),
-                    };
-                }
-            },
-            ShadowRequest::Delete(id) => {
-                Vec::from_iter(self.followed(id).map(|_| Change::DeleteTopic { id }))
-            }
-            ShadowRequest::RaiseEpochs(epochs) => self.raise_epochs(&epochs),
-            ShadowRequest::BeginPromotion(id) => {
-                let phase = Phase::Promoting {
-                    generation: self.generation,
-                };
-                Vec::from_iter(self.followed(id).map(|origin| in_phase(id, origin, phase)))
-            }
-            ShadowRequest::EndPromotion(id, handovers) => {
-                Vec::from_iter(self.end_promotion(id, handovers))
-            }
-        };
-        changes.iter().for_each(|change| self.take(change));
-        Decision {
-            outcomes: Ok(()),
-            changes,
-        }
+    /// The source has deleted the topic of this shadow.
+    pub(crate) fn delete_shadow(&self, id: Uuid) -> Vec<Change> {
+        Vec::from_iter(self.followed(id).map(|_| Change::DeleteTopic { id }))
+    }
+
+    pub(crate) fn begin_promotion(&self, id: Uuid) -> Vec<Change> {
+        let generation = self.generation;
+        let promoting = |origin| in_phase(id, origin, Phase::Promoting { generation });
+        Vec::from_iter(self.followed(id).map(promoting))
     }
 
     fn followed(&self, id: Uuid) -> Option<&Origin> {
         self.state.image().topic_by_id(id)?.followed()
     }
 
-    fn follow(
+    /// Makes the shadow, or makes it like its source.
+    pub(crate) fn follow(
         &self,
         wanted: SourceTopic,
-        fresh_id: FreshIds<'_>,
+        fresh_id: fn() -> Uuid,
     ) -> Result<Vec<Change>, BrokerError> {
         let SourceTopic {
             name,
@@ -127,7 +91,7 @@ impl Controller {
         Ok(changes)
     }
 
-    fn raise_epochs(&self, epochs: &[(TopicPartition, i32)]) -> Vec<Change> {
+    pub(crate) fn raise_epochs(&self, epochs: &[(TopicPartition, i32)]) -> Vec<Change> {
         let mut origins = BTreeMap::new();
         for (tp, epoch) in epochs {
             let Some(had) = self.followed(tp.topic) else {
@@ -147,19 +111,16 @@ impl Controller {
             .collect()
     }
 
-    fn end_promotion(&self, id: Uuid, handovers: Vec<Handover>) -> Option<Change> {
+    pub(crate) fn end_promotion(&self, id: Uuid, handovers: Vec<Handover>) -> Option<Change> {
         let origin = self.state.image().topic_by_id(id)?.shadow()?;
         let Phase::Promoting { generation } = origin.phase else {
             return None;
         };
-        Some(in_phase(
-            id,
-            origin,
-            Phase::Promoted {
-                generation,
-                handovers,
-            },
-        ))
+        let promoted = Phase::Promoted {
+            generation,
+            handovers,
+        };
+        Some(in_phase(id, origin, promoted))
     }
 }
 
