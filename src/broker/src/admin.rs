@@ -3,8 +3,8 @@
 use crate::BrokerError;
 use crate::broker::{Broker, Inner};
 use crate::config::{
-    ConfigChange, ConfigEntry, ConfigOutcome, ConfigQuery, ConfigReplacement, ConfigResource,
-    ConfigSource, Listing, ResourceKind, broker_entries, topic_entries,
+    ConfigChange, ConfigEntry, ConfigOutcome, ConfigQuery, ConfigResource, ConfigSource, Listing,
+    ResourceKind, broker_entries, topic_entries,
 };
 use crate::coordinator::{INTERNAL_TOPICS, internal_topic};
 use crate::metadata::{
@@ -144,23 +144,6 @@ impl Broker {
         outcomes.unwrap_or_else(|error| all_failed(names, error))
     }
 
-    /// Replaces overrides. A resource that the request has twice gets one outcome.
-    pub async fn alter_configs(
-        &self,
-        replacements: Vec<ConfigReplacement>,
-        validate_only: bool,
-    ) -> Vec<ConfigOutcome> {
-        let broker = &self.inner;
-        let resources = replacements
-            .iter()
-            .map(|one| one.resource.clone())
-            .collect();
-        let outcomes = broker.control(move |it| it.alter_configs(&replacements, validate_only));
-        outcomes
-            .await
-            .unwrap_or_else(|error| all_failed(resources, error))
-    }
-
     /// Lists configurations; one outcome for each query, in order.
     pub fn describe_configs(
         &self,
@@ -195,7 +178,7 @@ fn not_deleted((key, result): (TopicKey, Result<(), BrokerError>)) -> DeletedTop
     }
 }
 
-pub(crate) async fn incremental_alter_configs(
+pub(crate) async fn alter_configs(
     broker: &Rc<Inner>,
     changes: Vec<ConfigChange>,
     validate_only: bool,
@@ -210,7 +193,7 @@ pub(crate) async fn incremental_alter_configs(
         }
     }
     let resources = others.iter().map(|one| one.resource.clone()).collect();
-    let altered = broker.control(move |it| it.incremental_alter_configs(&others, validate_only));
+    let altered = broker.control(move |it| it.alter_configs(&others, validate_only));
     let altered = altered.await;
     outcomes.extend(altered.unwrap_or_else(|error| all_failed(resources, error)));
     outcomes

@@ -278,13 +278,13 @@ impl Broker {
         admin::create_topics(&self.inner, topics, validate_only, timeout).await
     }
 
-    /// Changes overrides one by one. A resource that the request has twice gets one outcome.
-    pub async fn incremental_alter_configs(
+    /// Changes overrides. A resource that the request has twice gets one outcome.
+    pub async fn alter_configs(
         &self,
         changes: Vec<ConfigChange>,
         validate_only: bool,
     ) -> Vec<ConfigOutcome> {
-        admin::incremental_alter_configs(&self.inner, changes, validate_only).await
+        admin::alter_configs(&self.inner, changes, validate_only).await
     }
 
     /// A producer id that nobody had before.

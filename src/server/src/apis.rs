@@ -120,9 +120,8 @@ api_table! {
             => describe_transactions::handle.await;
         ListTransactions: Alone, FromOthers, [Describe TransactionalId] => list_transactions::handle.await;
         DescribeConfigs: Alone, FromImage, [DescribeConfigs Topic, DescribeConfigs Cluster] => describe_configs::handle;
-        AlterConfigs: Alone, Small, [AlterConfigs Topic, AlterConfigs Cluster] => alter_configs::handle.await;
-        IncrementalAlterConfigs: Alone, Small, [AlterConfigs Topic, AlterConfigs Cluster]
-            => incremental_alter_configs::handle.await;
+        AlterConfigs: Alone, Small, [AlterConfigs Topic, AlterConfigs Cluster] => alter_configs::replace.await;
+        IncrementalAlterConfigs: Alone, Small, [AlterConfigs Topic, AlterConfigs Cluster] => alter_configs::change.await;
         DescribeLogDirs: Alone, FromOthers, [Describe Cluster] => describe_log_dirs::handle.await;
         CreatePartitions: Alone, Small, [Alter Topic] => create_partitions::handle.await;
         DeleteGroups: Alone, Small, [Delete Group] => delete_groups::handle.await;

@@ -18,6 +18,54 @@ pub(crate) const DELETE: i8 = 1;
 const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;
 
+/// How the overrides of a topic or a broker change.
+#[derive(Clone, Debug)]
+pub enum Alteration {
+    /// AlterConfigs: names and values that replace all that was there.
+    Replace(Vec<(String, Option<String>)>),
+    /// IncrementalAlterConfigs: name, operation (0 set, 1 delete, 2 append, 3 subtract), value.
+    Operations(Vec<Operation>),
+}
+
+impl Alteration {
+    /// The names that it speaks of, each with the value that it brings.
+    pub fn values(&self) -> Vec<(&String, &Option<String>)> {
+        match self {
+            Self::Replace(entries) => entries.iter().map(|(name, value)| (name, value)).collect(),
+            Self::Operations(all) => all.iter().map(|(name, _, value)| (name, value)).collect(),
+        }
+    }
+
+    /// What a topic has afterwards.
+    pub(crate) fn of_topic(
+        &self,
+        current: &Overrides,
+        settings: &BrokerSettings,
+    ) -> Result<Overrides, BrokerError> {
+        match self {
+            Self::Replace(entries) => match nulls(entries) {
+                Some(names) => Err(BrokerError::InvalidRequest(format!(
+                    "Null value not supported for : {names}"
+                ))),
+                None => topic_overrides(entries, settings),
+            },
+            Self::Operations(operations) => alter_topic(current, operations, settings),
+        }
+    }
+
+    /// What the broker has afterwards.
+    pub(crate) fn of_broker(
+        &self,
+        current: &Overrides,
+        batch_bytes_max: i32,
+    ) -> Result<Overrides, BrokerError> {
+        match self {
+            Self::Replace(entries) => broker_values(entries, batch_bytes_max),
+            Self::Operations(operations) => alter_broker(current, operations, batch_bytes_max),
+        }
+    }
+}
+
 /// Checks a whole set of a topic's overrides, as CreateTopics and AlterConfigs bring it.
 pub(crate) fn topic_overrides(
     entries: &[(String, Option<String>)],
@@ -58,7 +106,7 @@ fn check_lags(overrides: &Overrides, settings: &BrokerSettings) -> Result<(), Br
 }
 
 /// The names without a value, if there are any.
-pub(crate) fn nulls(entries: &[(String, Option<String>)]) -> Option<String> {
+fn nulls(entries: &[(String, Option<String>)]) -> Option<String> {
     let nulls = entries.iter().filter(|(_, value)| value.is_none());
     let names: Vec<&str> = nulls.map(|(name, _)| name.as_str()).collect();
     (!names.is_empty()).then(|| names.join(","))
@@ -105,7 +153,7 @@ pub(crate) fn alter_topic(
 }
 
 /// Applies operations to the broker's values set while it runs.
-pub(crate) fn alter_broker(
+fn alter_broker(
     current: &Overrides,
     operations: &[Operation],
     batch_bytes_max: i32,
@@ -113,24 +161,18 @@ pub(crate) fn alter_broker(
     check_operations(operations)?;
     let mut values = current.clone();
     for (name, operation, value) in operations {
+        let text = value.as_deref().unwrap_or_default();
         match *operation {
             DELETE => {
                 values.remove(name);
             }
             SET => {
-                let text = value.as_deref().unwrap_or_default();
                 values.insert(name.clone(), broker_value(name, text, batch_bytes_max)?);
             }
             operation => {
                 let kind = dynamic_key(name).map(|key| key.kind);
                 let list = values.get(name).cloned().unwrap_or_default();
-                let list = merged_list(
-                    name,
-                    kind,
-                    operation,
-                    &list,
-                    value.as_deref().unwrap_or_default(),
-                )?;
+                let list = merged_list(name, kind, operation, &list, text)?;
                 values.insert(name.clone(), broker_value(name, &list, batch_bytes_max)?);
             }
         }
@@ -139,7 +181,7 @@ pub(crate) fn alter_broker(
 }
 
 /// Checks a whole set of the broker's values, as AlterConfigs brings it.
-pub(crate) fn broker_values(
+fn broker_values(
     entries: &[(String, Option<String>)],
     batch_bytes_max: i32,
 ) -> Result<Overrides, BrokerError> {

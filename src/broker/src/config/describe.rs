@@ -18,7 +18,7 @@ pub(crate) struct Listing<'a> {
 }
 
 impl Listing<'_> {
-    fn wants(&self, name: &str) -> bool {
+    pub(crate) fn wants(&self, name: &str) -> bool {
         self.names
             .is_none_or(|names| names.iter().any(|wanted| wanted == name))
     }

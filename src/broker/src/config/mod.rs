@@ -16,9 +16,8 @@ mod transaction_keys;
 
 use crate::BrokerError;
 
-pub(crate) use alter::{
-    DELETE, Overrides, SET, alter_broker, alter_topic, broker_values, nulls, topic_overrides,
-};
+pub use alter::Alteration;
+pub(crate) use alter::{DELETE, Overrides, SET, alter_topic, topic_overrides};
 pub use broker_settings::{BrokerScope, BrokerSettings};
 pub(crate) use describe::{Listing, broker_entries, topic_entries};
 pub use topic_config::{Compression, TopicConfig};
@@ -134,22 +133,13 @@ pub enum ConfigType {
     Password = 9,
 }
 
-/// AlterConfigs of one resource: the whole set of overrides, replacing what was there.
-#[derive(Clone, Debug)]
-pub struct ConfigReplacement {
-    /// Of what.
-    pub resource: ConfigResource,
-    /// Name and value.
-    pub entries: Vec<(String, Option<String>)>,
-}
-
-/// IncrementalAlterConfigs of one resource.
+/// AlterConfigs or IncrementalAlterConfigs of one resource.
 #[derive(Clone, Debug)]
 pub struct ConfigChange {
     /// Of what.
     pub resource: ConfigResource,
-    /// Name, operation (0 set, 1 delete, 2 append, 3 subtract), value.
-    pub operations: Vec<(String, i8, Option<String>)>,
+    /// What becomes of its overrides.
+    pub alteration: Alteration,
 }
 
 /// The outcome for one resource.

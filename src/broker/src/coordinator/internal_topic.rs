@@ -3,9 +3,9 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::admin::{create_topics, incremental_alter_configs};
+use crate::admin::{alter_configs, create_topics};
 use crate::broker::Inner;
-use crate::config::{ConfigChange, ConfigResource, DELETE, ResourceKind, SET};
+use crate::config::{Alteration, ConfigChange, ConfigResource, DELETE, ResourceKind, SET};
 use crate::metadata::{CreateTopic, Topic};
 use crate::{BrokerError, BrokerSettings};
 
@@ -73,12 +73,12 @@ async fn ensure_policy(broker: &Rc<Inner>, topic: &Topic) -> Result<(), BrokerEr
             kind: ResourceKind::Topic,
             name: topic.name.to_string(),
         },
-        operations: vec![
+        alteration: Alteration::Operations(vec![
             (POLICY.0.to_owned(), SET, Some(POLICY.1.to_owned())),
             (FOR_EVER.0.to_owned(), DELETE, None),
-        ],
+        ]),
     };
-    let mut outcomes = incremental_alter_configs(broker, vec![change], false).await;
+    let mut outcomes = alter_configs(broker, vec![change], false).await;
     match outcomes.pop() {
         Some((_, outcome)) => outcome,
         None => unreachable!("each resource has an outcome"),

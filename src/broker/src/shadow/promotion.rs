@@ -12,7 +12,7 @@ use super::ask;
 use crate::BrokerError;
 use crate::broker::Inner;
 use crate::config::{
-    ConfigChange, ConfigEntry, ConfigSource, ConfigType, DELETE, Listing, ResourceKind,
+    Alteration, ConfigChange, ConfigEntry, ConfigSource, ConfigType, DELETE, Listing, ResourceKind,
 };
 use crate::messages::{ShardReply, ShardRequest};
 use crate::metadata::{Handover, MetadataImage, PRODUCER_IDS_OF_GENERATION, SOURCE_CONFIG, Topic};
@@ -24,10 +24,7 @@ const WAIT_STEP: Duration = Duration::from_millis(10);
 
 /// What DescribeConfigs tells of a shadow beside its configurations.
 pub(crate) fn source_entry(topic: &Topic, listing: Listing<'_>) -> Option<ConfigEntry> {
-    let is_asked = listing
-        .names
-        .is_none_or(|names| names.iter().any(|name| name == SOURCE_CONFIG));
-    let origin = topic.shadow().filter(|_| is_asked)?;
+    let origin = topic.shadow().filter(|_| listing.wants(SOURCE_CONFIG))?;
     let documentation = "The cluster whose topic this one copies. To delete it promotes the topic.";
     Some(ConfigEntry {
         name: SOURCE_CONFIG.to_owned(),
@@ -44,7 +41,10 @@ pub(crate) fn source_entry(topic: &Topic, listing: Listing<'_>) -> Option<Config
 /// The shadow that this change promotes: it deletes the source, and does nothing else.
 pub(crate) fn to_promote(image: &MetadataImage, change: &ConfigChange) -> Option<Uuid> {
     let topic = image.topic(&change.resource.name)?;
-    let deletes = matches!(&change.operations[..], [(name, DELETE, _)] if name == SOURCE_CONFIG);
+    let Alteration::Operations(operations) = &change.alteration else {
+        return None;
+    };
+    let deletes = matches!(&operations[..], [(name, DELETE, _)] if name == SOURCE_CONFIG);
     (deletes && change.resource.kind == ResourceKind::Topic && topic.shadow().is_some())
         .then_some(topic.id)
 }

@@ -2,7 +2,7 @@
 
 use super::groups::{ask, fetch, with_coordinators};
 use super::harness::*;
-use crate::config::{ConfigChange, ConfigResource, ResourceKind};
+use crate::config::{Alteration, ConfigChange, ConfigResource, ResourceKind};
 use crate::error_code as code;
 use crate::metadata::OFFSETS_TOPIC;
 use bytes::Bytes;
@@ -37,10 +37,10 @@ pub(super) fn set(machine: &mut Machine, configs: &[(&str, &str)]) {
             kind: ResourceKind::Topic,
             name: "t".to_owned(),
         },
-        operations: configs.iter().map(operation).collect(),
+        alteration: Alteration::Operations(configs.iter().map(operation).collect()),
     };
     let outcome = machine.on(0, move |broker| async move {
-        broker.incremental_alter_configs(vec![change], false).await
+        broker.alter_configs(vec![change], false).await
     });
     outcome[0].1.as_ref().unwrap();
 }

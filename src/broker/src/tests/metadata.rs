@@ -1,5 +1,7 @@
 use super::harness::*;
-use crate::config::{ConfigChange, ConfigQuery, ConfigResource, ConfigSource, ResourceKind};
+use crate::config::{
+    Alteration, ConfigChange, ConfigQuery, ConfigResource, ConfigSource, ResourceKind,
+};
 use crate::error_code as code;
 use crate::metadata::{CreatePartitions, CreateTopic, TopicKey};
 use std::collections::BTreeSet;
@@ -201,10 +203,14 @@ fn a_changed_configuration_holds_at_once_and_after_a_restart() {
     machine.produce(0, "t", 0, -1, batch(&[&large])).unwrap();
     let change = ConfigChange {
         resource: on_topic("t"),
-        operations: vec![("max.message.bytes".to_owned(), 0, Some("500".to_owned()))],
+        alteration: Alteration::Operations(vec![(
+            "max.message.bytes".to_owned(),
+            0,
+            Some("500".to_owned()),
+        )]),
     };
     let outcome = machine.on(1, move |broker| async move {
-        broker.incremental_alter_configs(vec![change], false).await
+        broker.alter_configs(vec![change], false).await
     });
     outcome[0].1.as_ref().unwrap();
     for round in 0..2 {

@@ -1,5 +1,5 @@
 use super::harness::*;
-use crate::config::{ConfigChange, ConfigResource, ResourceKind};
+use crate::config::{Alteration, ConfigChange, ConfigResource, ResourceKind};
 use crate::error_code as code;
 use crate::metadata::TopicTarget;
 use crate::produce::ProduceRefusal;
@@ -336,10 +336,14 @@ fn an_answer_after_the_end_of_write_caching_is_durable() {
             kind: ResourceKind::Topic,
             name: "t".to_owned(),
         },
-        operations: vec![("write.caching".to_owned(), 0, Some("false".to_owned()))],
+        alteration: Alteration::Operations(vec![(
+            "write.caching".to_owned(),
+            0,
+            Some("false".to_owned()),
+        )]),
     };
     let outcome = machine.on(0, move |broker| async move {
-        broker.incremental_alter_configs(vec![change], false).await
+        broker.alter_configs(vec![change], false).await
     });
     outcome[0].1.as_ref().unwrap();
     assert!(!produced.is_done(), "its write takes half a second");

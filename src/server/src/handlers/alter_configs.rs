@@ -1,59 +1,91 @@
-//! AlterConfigs: replaces all overrides of a resource.
+//! AlterConfigs, which replaces all overrides of a resource, and IncrementalAlterConfigs, which changes them one
+//! by one.
 
 use tailwater_broker::code_of;
-use tailwater_broker::config::{ConfigReplacement, ConfigResource, ResourceKind};
+use tailwater_broker::config::{Alteration, ConfigChange, ConfigOutcome};
+use tailwater_security::Operation;
 use tailwater_wire::Response;
-use tailwater_wire::messages::alter_configs_request::AlterConfigsResource;
-use tailwater_wire::messages::alter_configs_response::AlterConfigsResourceResponse;
-use tailwater_wire::messages::{AlterConfigsRequest, AlterConfigsResponse};
+use tailwater_wire::messages::{
+    AlterConfigsRequest, AlterConfigsResponse, IncrementalAlterConfigsRequest,
+    IncrementalAlterConfigsResponse, alter_configs_response, incremental_alter_configs_response,
+};
 
-use super::common::{change_refusal, message, text};
+use super::common::{config_refusal, config_resource, message, text};
 use crate::router::RequestContext;
 use crate::security::upkeep;
 use crate::shard::Shard;
 
-pub(crate) async fn handle(
+pub(crate) async fn replace(
     shard: &Shard,
     context: &RequestContext,
     request: AlterConfigsRequest,
 ) -> Response {
-    let authorizer = context.authorizer(shard);
-    let (mut changes, mut denied) = (Vec::new(), Vec::new());
-    for change in request.resources.into_iter().map(translate) {
-        let settings = change.entries.iter().map(|(name, value)| (name, value));
-        let refusal = change_refusal(shard, &authorizer, &change.resource, settings).await;
-        match refusal {
-            Some(error) => denied.push((change.resource, Err(error))),
-            None => changes.push(change),
+    let changes = request.resources.into_iter().map(|asked| {
+        let configs = asked.configs.into_iter();
+        let entries = configs.map(|c| (c.name.to_string(), c.value.map(|v| v.to_string())));
+        ConfigChange {
+            resource: config_resource(asked.resource_type, &asked.resource_name),
+            alteration: Alteration::Replace(entries.collect()),
         }
-    }
-    let outcomes = shard
-        .broker
-        .alter_configs(changes, request.validate_only)
-        .await;
-    upkeep::renew_certificates(&shard.broker, &shard.guard.entrances).await;
-    let responses = outcomes
-        .into_iter()
-        .chain(denied)
-        .map(|(resource, result)| {
-            AlterConfigsResourceResponse::default()
-                .with_error_code(code_of(&result))
-                .with_error_message(message(&result))
-                .with_resource_type(resource.kind.number())
-                .with_resource_name(text(resource.name))
-        });
+    });
+    let outcomes = alter(shard, context, changes, request.validate_only).await;
+    let responses = outcomes.map(|(resource, result)| {
+        alter_configs_response::AlterConfigsResourceResponse::default()
+            .with_error_code(code_of(&result))
+            .with_error_message(message(&result))
+            .with_resource_type(resource.kind.number())
+            .with_resource_name(text(resource.name))
+    });
     Response::AlterConfigs(AlterConfigsResponse::default().with_responses(responses.collect()))
 }
 
-fn translate(resource: AlterConfigsResource) -> ConfigReplacement {
-    let entries = resource.configs.into_iter();
-    ConfigReplacement {
-        resource: ConfigResource {
-            kind: ResourceKind::from(resource.resource_type),
-            name: resource.resource_name.to_string(),
-        },
-        entries: entries
-            .map(|c| (c.name.to_string(), c.value.map(|v| v.to_string())))
-            .collect(),
+pub(crate) async fn change(
+    shard: &Shard,
+    context: &RequestContext,
+    request: IncrementalAlterConfigsRequest,
+) -> Response {
+    let changes = request.resources.into_iter().map(|asked| {
+        let operations = asked.configs.into_iter().map(|config| {
+            let value = config.value.map(|value| value.to_string());
+            (config.name.to_string(), config.config_operation, value)
+        });
+        ConfigChange {
+            resource: config_resource(asked.resource_type, &asked.resource_name),
+            alteration: Alteration::Operations(operations.collect()),
+        }
+    });
+    let outcomes = alter(shard, context, changes, request.validate_only).await;
+    let responses = outcomes.map(|(resource, result)| {
+        incremental_alter_configs_response::AlterConfigsResourceResponse::default()
+            .with_error_code(code_of(&result))
+            .with_error_message(message(&result))
+            .with_resource_type(resource.kind.number())
+            .with_resource_name(text(resource.name))
+    });
+    let response = IncrementalAlterConfigsResponse::default();
+    Response::IncrementalAlterConfigs(response.with_responses(responses.collect()))
+}
+
+/// Makes the changes that the client may make, unless they name a keystore that is no good.
+async fn alter(
+    shard: &Shard,
+    context: &RequestContext,
+    changes: impl Iterator<Item = ConfigChange>,
+    validate_only: bool,
+) -> impl Iterator<Item = ConfigOutcome> {
+    let authorizer = context.authorizer(shard);
+    let (mut allowed, mut denied) = (Vec::new(), Vec::new());
+    for change in changes {
+        let refusal = match config_refusal(&authorizer, Operation::AlterConfigs, &change.resource) {
+            None => upkeep::check(shard, change.alteration.values()).await.err(),
+            refusal => refusal,
+        };
+        match refusal {
+            Some(error) => denied.push((change.resource, Err(error))),
+            None => allowed.push(change),
+        }
     }
+    let outcomes = shard.broker.alter_configs(allowed, validate_only).await;
+    upkeep::renew_certificates(&shard.broker, &shard.guard.entrances).await;
+    outcomes.into_iter().chain(denied)
 }

@@ -14,7 +14,7 @@ use tailwater_wire::produce::CurrentLeader;
 use tailwater_wire::{NodeEndpoint, StrBytes, TopicRef};
 
 use crate::identity::{Identity, Node};
-use crate::security::{Authorizer, upkeep};
+use crate::security::Authorizer;
 use crate::shard::Shard;
 
 /// What is said of topics that a quota keeps from being made or taken away (KIP-599).
@@ -105,34 +105,24 @@ pub(super) fn duplicates<T: Ord + Clone>(items: impl Iterator<Item = T>) -> BTre
 pub(super) fn config_refusal(
     authorizer: &Authorizer<'_>,
     operation: Operation,
-    kind: ResourceKind,
-    name: &str,
+    resource: &ConfigResource,
 ) -> Option<BrokerError> {
-    let (may, error) = match kind {
-        ResourceKind::Topic => (
-            authorizer.may_topic(operation, name),
-            BrokerError::TopicDenied,
-        ),
-        ResourceKind::Broker => (
-            authorizer.may_cluster(operation),
-            BrokerError::ClusterDenied,
-        ),
-        // They are refused for what they are.
-        ResourceKind::Other(_) => return None,
-    };
-    (!may).then_some(error)
+    match resource.kind {
+        ResourceKind::Topic if !authorizer.may_topic(operation, &resource.name) => {
+            Some(BrokerError::TopicDenied)
+        }
+        ResourceKind::Broker if !authorizer.may_cluster(operation) => {
+            Some(BrokerError::ClusterDenied)
+        }
+        // Other kinds are refused for what they are.
+        _ => None,
+    }
 }
 
-/// Why a change of configurations is not made: the client may not, or a keystore among `settings` is no good.
-pub(super) async fn change_refusal(
-    shard: &Shard,
-    authorizer: &Authorizer<'_>,
-    resource: &ConfigResource,
-    settings: impl Iterator<Item = (&String, &Option<String>)>,
-) -> Option<BrokerError> {
-    let ConfigResource { kind, name } = resource;
-    match config_refusal(authorizer, Operation::AlterConfigs, *kind, name) {
-        None => upkeep::check(shard, settings).await.err(),
-        refusal => refusal,
+/// A resource as requests about configurations name it.
+pub(super) fn config_resource(kind: i8, name: &str) -> ConfigResource {
+    ConfigResource {
+        kind: ResourceKind::from(kind),
+        name: name.to_owned(),
     }
 }

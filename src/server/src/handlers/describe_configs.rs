@@ -14,7 +14,7 @@ use tailwater_wire::messages::describe_configs_response::{
 use tailwater_wire::messages::{DescribeConfigsRequest, DescribeConfigsResponse};
 use tailwater_wire::{Response, StrBytes};
 
-use super::common::{config_refusal, text};
+use super::common::{config_refusal, config_resource, text};
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
@@ -39,16 +39,16 @@ pub(crate) fn handle(
             continue;
         }
         let query = translate(resource);
-        let ConfigResource { kind, name } = &query.resource;
-        let outcomes = match config_refusal(&authorizer, Operation::DescribeConfigs, *kind, name) {
-            Some(error) => vec![(query.resource, Err(error))],
-            None if asks_for_status(&query) && context.header.version >= LONG_VALUES_FROM => {
-                vec![(query.resource, Ok(vec![shadow_status(shard)]))]
-            }
-            None => shard
-                .broker
-                .describe_configs(vec![query], synonyms, documentation),
-        };
+        let outcomes =
+            match config_refusal(&authorizer, Operation::DescribeConfigs, &query.resource) {
+                Some(error) => vec![(query.resource, Err(error))],
+                None if asks_for_status(&query) && context.header.version >= LONG_VALUES_FROM => {
+                    vec![(query.resource, Ok(vec![shadow_status(shard)]))]
+                }
+                None => shard
+                    .broker
+                    .describe_configs(vec![query], synonyms, documentation),
+            };
         for (resource, outcome) in outcomes {
             let result = answer(resource, outcome);
             bytes_left = bytes_left.saturating_sub(weight(&result));
@@ -112,10 +112,7 @@ fn translate(resource: DescribeConfigsResource) -> ConfigQuery {
     // An empty list asks for all, as none does.
     let keys = resource.configuration_keys.filter(|keys| !keys.is_empty());
     ConfigQuery {
-        resource: ConfigResource {
-            kind: ResourceKind::from(resource.resource_type),
-            name: resource.resource_name.to_string(),
-        },
+        resource: config_resource(resource.resource_type, &resource.resource_name),
         names: keys.map(|keys| keys.iter().map(StrBytes::to_string).collect()),
     }
 }

@@ -124,7 +124,7 @@ pub(crate) async fn renew_keys(entrances: &[Arc<Entrance>]) {
 /// One is no good.
 pub(crate) async fn check(
     shard: &Shard,
-    settings: impl Iterator<Item = (&String, &Option<String>)>,
+    settings: Vec<(&String, &Option<String>)>,
 ) -> Result<(), BrokerError> {
     for (name, file) in settings {
         let (Some(file), Some(of)) = (file, name.strip_suffix(KEYSTORE)) else {

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tailwater_broker::Broker;
-use tailwater_broker::config::{ConfigChange, ConfigResource, ResourceKind};
+use tailwater_broker::config::{Alteration, ConfigChange, ConfigResource, ResourceKind};
 use tailwater_broker::metadata::{CreatePartitions, CreateTopic, Topic, TopicKey, TopicTarget};
 use tailwater_broker::offsets::{DeleteRecords, Isolation, OffsetQuery};
 use tailwater_shards::wall_clock_ms;
@@ -146,9 +146,9 @@ async fn configure(
             kind: ResourceKind::Topic,
             name: topic.name.to_string(),
         },
-        operations: vec![(name.to_owned(), 0, Some(value.to_owned()))],
+        alteration: Alteration::Operations(vec![(name.to_owned(), 0, Some(value.to_owned()))]),
     };
-    let outcome = broker.incremental_alter_configs(vec![change], false).await;
+    let outcome = broker.alter_configs(vec![change], false).await;
     if outcome.first().is_some_and(|(_, altered)| altered.is_ok()) {
         client.world().tell(Event::Configured { id, name, value });
     }

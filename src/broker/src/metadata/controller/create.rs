@@ -1,6 +1,9 @@
 //! CreateTopics.
 
-use super::{Controller, Decision, FreshIds, REQUEST_PARTITIONS_MAX, too_many_partitions};
+use super::{
+    Controller, Decision, FreshIds, REQUEST_PARTITIONS_MAX, refuse_all, sort_out,
+    too_many_partitions,
+};
 use crate::BrokerError;
 use crate::config::{Listing, Overrides, topic_entries, topic_overrides};
 use crate::metadata::change::Change;
@@ -18,29 +21,16 @@ impl Controller {
         validate_only: bool,
         fresh_id: FreshIds<'_>,
     ) -> Decision<Vec<CreateTopicOutcome>> {
-        let (unique, doubled) = sorted_out(topics);
-        let mut outcomes: Vec<CreateTopicOutcome> = doubled
-            .into_iter()
-            .map(|name| {
-                (
-                    name.to_owned(),
-                    Err(BrokerError::InvalidRequest(
-                        "Duplicate topic name.".to_owned(),
-                    )),
-                )
-            })
-            .collect();
+        let (unique, doubled) = sort_out(topics, |topic| &topic.name);
+        let mut outcomes = refuse_all(doubled, "Duplicate topic name.");
         let mut changes = Vec::new();
         let partitions: usize = unique
             .iter()
             .map(|topic| self.wanted_partitions(topic))
             .sum();
         if partitions > REQUEST_PARTITIONS_MAX {
-            outcomes.extend(
-                unique
-                    .iter()
-                    .map(|topic| (topic.name.clone(), Err(too_many_partitions()))),
-            );
+            let refused = |topic: &&CreateTopic| (topic.name.clone(), Err(too_many_partitions()));
+            outcomes.extend(unique.iter().map(refused));
             return Decision { outcomes, changes };
         }
         let taken = self.collision_keys(&unique);
@@ -212,19 +202,4 @@ impl Controller {
             .map(|topic| (collision_key(&topic.name), topic.name.to_string()))
             .collect()
     }
-}
-
-/// The topics named once, and the names named more often.
-fn sorted_out(topics: &[CreateTopic]) -> (Vec<&CreateTopic>, BTreeSet<&str>) {
-    let mut seen = BTreeSet::new();
-    let doubled: BTreeSet<&str> = topics
-        .iter()
-        .map(|topic| topic.name.as_str())
-        .filter(|name| !seen.insert(*name))
-        .collect();
-    let unique = topics
-        .iter()
-        .filter(|topic| !doubled.contains(topic.name.as_str()))
-        .collect();
-    (unique, doubled)
 }

@@ -22,6 +22,7 @@ use crate::nodes::Nodes;
 pub(crate) use configs::{broker_scope, unexpected_broker_id, unknown_resource};
 pub use security::{AlteredCredentials, Refusable, SecurityRefusal, Upsertion};
 pub use shadow::SourceTopic;
+use std::collections::BTreeSet;
 use tailwater_shards::planted::{self, Planted};
 use uuid::Uuid;
 
@@ -166,6 +167,26 @@ impl Controller {
         }
         Ok(())
     }
+}
+
+/// The parts of a request whose key it names once, and the keys that it names more often.
+fn sort_out<T, K: Ord>(parts: &[T], key: fn(&T) -> &K) -> (Vec<&T>, BTreeSet<&K>) {
+    let mut seen = BTreeSet::new();
+    let doubled: BTreeSet<&K> = parts.iter().map(key).filter(|k| !seen.insert(*k)).collect();
+    let unique = parts.iter().filter(|part| !doubled.contains(key(part)));
+    (unique.collect(), doubled)
+}
+
+/// One outcome for each key that a request names twice.
+fn refuse_all<K: Clone, T>(
+    doubled: BTreeSet<&K>,
+    sentence: &str,
+) -> Vec<(K, Result<T, BrokerError>)> {
+    let refusal = || Err(BrokerError::InvalidRequest(sentence.to_owned()));
+    doubled
+        .iter()
+        .map(|&key| (key.clone(), refusal()))
+        .collect()
 }
 
 /// The sentence for a request that asks for too many partitions at once.

@@ -1,10 +1,11 @@
 //! CreatePartitions.
 
-use super::{Controller, Decision, REQUEST_PARTITIONS_MAX, too_many_partitions};
+use super::{
+    Controller, Decision, REQUEST_PARTITIONS_MAX, refuse_all, sort_out, too_many_partitions,
+};
 use crate::BrokerError;
 use crate::metadata::CreatePartitions;
 use crate::metadata::change::Change;
-use std::collections::BTreeSet;
 
 /// The outcome for each topic, by name.
 type Outcomes = Vec<(String, Result<(), BrokerError>)>;
@@ -16,29 +17,11 @@ impl Controller {
         topics: &[CreatePartitions],
         validate_only: bool,
     ) -> Decision<Outcomes> {
-        let mut seen = BTreeSet::new();
-        let doubled: BTreeSet<&str> = topics
-            .iter()
-            .map(|topic| topic.name.as_str())
-            .filter(|name| !seen.insert(*name))
-            .collect();
-        let mut outcomes: Outcomes = doubled
-            .iter()
-            .map(|name| {
-                (
-                    String::from(*name),
-                    Err(BrokerError::InvalidRequest(
-                        "Duplicate topic name.".to_owned(),
-                    )),
-                )
-            })
-            .collect();
+        let (unique, doubled) = sort_out(topics, |topic| &topic.name);
+        let mut outcomes = refuse_all(doubled, "Duplicate topic name.");
         let mut changes = Vec::new();
         let mut added_in_all = 0;
-        for topic in topics
-            .iter()
-            .filter(|topic| !doubled.contains(topic.name.as_str()))
-        {
+        for topic in unique {
             let outcome = self.check_increase(topic, &mut added_in_all).map(|change| {
                 if !validate_only {
                     self.take(&change);

@@ -1,9 +1,7 @@
 mod replay;
 
 use super::*;
-use crate::config::{
-    BrokerSettings, ConfigChange, ConfigReplacement, ConfigResource, ResourceKind,
-};
+use crate::config::{Alteration, BrokerSettings, ConfigChange, ConfigResource, ResourceKind};
 use crate::error_code as code;
 use crate::metadata::{CreatePartitions, CreateTopic, TopicKey};
 use std::sync::Arc;
@@ -94,9 +92,9 @@ impl World {
             .collect();
         let change = ConfigChange {
             resource,
-            operations,
+            alteration: Alteration::Operations(operations),
         };
-        let decision = self.controller.incremental_alter_configs(&[change], false);
+        let decision = self.controller.alter_configs(&[change], false);
         self.take(decision).remove(0).1
     }
 
@@ -446,9 +444,9 @@ fn overrides_are_set_deleted_and_replaced() {
         world.overrides("t"),
         [("flush.ms".to_owned(), "7".to_owned())]
     );
-    let replacement = ConfigReplacement {
+    let replacement = ConfigChange {
         resource: of_topic("t"),
-        entries: vec![("segment.ms".to_owned(), Some("9".to_owned()))],
+        alteration: Alteration::Replace(vec![("segment.ms".to_owned(), Some("9".to_owned()))]),
     };
     let decision = world.controller.alter_configs(&[replacement], false);
     world.take(decision).remove(0).1.unwrap();
