@@ -123,10 +123,8 @@ impl Broker {
         let decide = move |it: &mut Controller| it.delete_topics(&keys);
         let outcomes = within(wait_max, broker.control(decide)).await;
         outcomes.unwrap_or_else(|error| {
-            all_failed(asked, error)
-                .into_iter()
-                .map(not_deleted)
-                .collect()
+            let failed = |key| DeletedTopic::as_asked(key, Err(error.clone()));
+            asked.into_iter().map(failed).collect()
         })
     }
 
@@ -162,19 +160,6 @@ impl Broker {
             (query.resource, entries)
         };
         queries.into_iter().map(describe).collect()
-    }
-}
-
-fn not_deleted((key, result): (TopicKey, Result<(), BrokerError>)) -> DeletedTopic {
-    let (name, id) = match &key {
-        TopicKey::Name(name) => (Some(name.clone()), None),
-        TopicKey::Id(id) => (None, Some(*id)),
-    };
-    DeletedTopic {
-        key,
-        name,
-        id,
-        result,
     }
 }
 

@@ -79,6 +79,22 @@ pub struct DeletedTopic {
     pub result: Result<(), BrokerError>,
 }
 
+impl DeletedTopic {
+    /// An outcome that tells no more of its topic than the request did.
+    pub fn as_asked(key: TopicKey, result: Result<(), BrokerError>) -> Self {
+        let (name, id) = match &key {
+            TopicKey::Name(name) => (Some(name.clone()), None),
+            TopicKey::Id(id) => (None, Some(*id)),
+        };
+        Self {
+            key,
+            name,
+            id,
+            result,
+        }
+    }
+}
+
 /// CreatePartitions of one topic.
 #[derive(Clone, Debug)]
 pub struct CreatePartitions {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tailwater_broker::metadata::{DeletedTopic, TopicKey};
-use tailwater_broker::{code_of, error_code};
+use tailwater_broker::{BrokerError, code_of, error_code};
 use tailwater_security::Operation;
 use tailwater_wire::Response;
 use tailwater_wire::messages::delete_topics_request::DeleteTopicState;
@@ -44,30 +44,17 @@ pub(crate) async fn handle(
         context.may_mutate(shard, usize::try_from(partitions).unwrap_or(0))
     });
     responses.extend(late.into_iter().map(|key| {
-        let (name, id) = match key {
-            TopicKey::Name(name) => (Some(topic_name(&name)), None),
-            TopicKey::Id(id) => (None, Some(id)),
-        };
-        DeletableTopicResult::default()
-            .with_name(name)
-            .with_topic_id(id.unwrap_or_default())
+        answer(DeletedTopic::as_asked(key, Ok(())))
             .with_error_code(error_code::THROTTLING_QUOTA_EXCEEDED)
             .with_error_message(Some(text(QUOTA_EXCEEDED)))
     }));
     responses.extend(denied.into_iter().map(|key| {
-        let (name, id) = match key {
-            TopicKey::Name(name) => (Some(name), None),
-            TopicKey::Id(id) => {
-                let name = image.topic_by_id(id).map(|topic| Arc::clone(&topic.name));
-                let sees = |name: &Arc<str>| authorizer.may_topic(Operation::Describe, name);
-                (name.filter(sees), Some(id))
-            }
-        };
-        DeletableTopicResult::default()
-            .with_name(name.map(|name| topic_name(&name)))
-            .with_topic_id(id.unwrap_or_default())
-            .with_error_code(error_code::TOPIC_AUTHORIZATION_FAILED)
-            .with_error_message(Some(text("Topic authorization failed.")))
+        let mut denied = DeletedTopic::as_asked(key, Err(BrokerError::TopicDenied));
+        if let Some(id) = denied.id {
+            let name = image.topic_by_id(id).map(|topic| Arc::clone(&topic.name));
+            denied.name = name.filter(|name| authorizer.may_topic(Operation::Describe, name));
+        }
+        answer(denied)
     }));
     let deleted = shard
         .broker
@@ -103,17 +90,9 @@ fn sort_out(states: Vec<DeleteTopicState>) -> (Vec<TopicKey>, Vec<DeletableTopic
 }
 
 fn answer(deleted: DeletedTopic) -> DeletableTopicResult {
-    let asked_id = match deleted.key {
-        TopicKey::Id(id) => Some(id),
-        TopicKey::Name(_) => None,
-    };
-    let asked_name = match &deleted.key {
-        TopicKey::Name(name) => Some(Arc::clone(name)),
-        TopicKey::Id(_) => None,
-    };
     DeletableTopicResult::default()
-        .with_name(deleted.name.or(asked_name).map(|name| topic_name(&name)))
-        .with_topic_id(deleted.id.or(asked_id).unwrap_or_default())
+        .with_name(deleted.name.map(|name| topic_name(&name)))
+        .with_topic_id(deleted.id.unwrap_or_default())
         .with_error_code(code_of(&deleted.result))
         .with_error_message(message(&deleted.result))
 }

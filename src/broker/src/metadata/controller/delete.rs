@@ -1,6 +1,6 @@
 //! DeleteTopics.
 
-use super::{Controller, Decision};
+use super::{Controller, Decision, sort_out};
 use crate::BrokerError;
 use crate::coordinator::Hosted;
 use crate::metadata::change::Change;
@@ -11,32 +11,23 @@ use tailwater_transaction::Transactions;
 impl Controller {
     /// Deletes topics. A name or id that the request has twice gets one outcome, as in Kafka.
     pub(crate) fn delete_topics(&mut self, keys: &[TopicKey]) -> Decision<Vec<DeletedTopic>> {
-        let mut seen = BTreeSet::new();
-        let doubled: BTreeSet<&TopicKey> = keys.iter().filter(|key| !seen.insert(*key)).collect();
-        let mut outcomes: Vec<DeletedTopic> =
-            doubled.iter().map(|key| refused_double(key)).collect();
-        let mut changes = Vec::new();
+        let (unique, doubled) = sort_out(keys, |key| key);
+        let mut outcomes: Vec<DeletedTopic> = doubled.into_iter().map(refused_double).collect();
         // Ids go first: a name that means one of them is the one at fault.
-        let unique = || keys.iter().filter(|key| !doubled.contains(key));
-        let by_id = unique().filter(|key| matches!(key, TopicKey::Id(_)));
-        let by_name = unique().filter(|key| matches!(key, TopicKey::Name(_)));
+        let (by_id, by_name): (Vec<_>, Vec<_>) = unique
+            .into_iter()
+            .partition(|key| matches!(key, TopicKey::Id(_)));
         let mut ids = BTreeSet::new();
-        for key in by_id.chain(by_name) {
+        for key in by_id.into_iter().chain(by_name) {
             if let Some(topic) = self.state.image().topic_by_key(key)
                 && !ids.insert(topic.id)
             {
                 let sentence = "The provided topic name maps to an ID that was already supplied.";
                 let error = BrokerError::InvalidRequest(sentence.to_owned());
-                let (name, id) = (Some(topic.name.clone()), None);
-                outcomes.push(DeletedTopic {
-                    key: key.clone(),
-                    name,
-                    id,
-                    result: Err(error),
-                });
+                outcomes.push(DeletedTopic::as_asked(key.clone(), Err(error)));
             }
         }
-        let mut deleted = BTreeSet::new();
+        let (mut deleted, mut changes) = (BTreeSet::new(), Vec::new());
         let refused: BTreeSet<TopicKey> =
             outcomes.iter().map(|outcome| outcome.key.clone()).collect();
         for key in keys.iter().filter(|key| !refused.contains(key)) {
@@ -54,63 +45,39 @@ impl Controller {
     ) -> DeletedTopic {
         let image = self.state.image();
         let Some(topic) = image.topic_by_key(key).cloned() else {
-            let (name, id, error) = match key {
-                TopicKey::Name(name) => (
-                    Some(name.clone()),
-                    None,
-                    BrokerError::UnknownTopicOrPartition,
-                ),
-                TopicKey::Id(id) => (None, Some(*id), BrokerError::UnknownTopicId),
+            let error = match key {
+                TopicKey::Name(_) => BrokerError::UnknownTopicOrPartition,
+                TopicKey::Id(_) => BrokerError::UnknownTopicId,
             };
-            return DeletedTopic {
-                key: key.clone(),
-                name,
-                id,
-                result: Err(error),
-            };
+            return DeletedTopic::as_asked(key.clone(), Err(error));
         };
-        let (name, id) = (Some(topic.name.clone()), Some(topic.id));
-        if !image.settings().delete_topics {
-            return DeletedTopic {
-                key: key.clone(),
-                name,
-                id,
-                result: Err(BrokerError::TopicDeletionDisabled),
-            };
-        }
-        if &*topic.name == Transactions::TOPIC.name {
+        let result = if !image.settings().delete_topics {
+            Err(BrokerError::TopicDeletionDisabled)
+        } else if &*topic.name == Transactions::TOPIC.name {
             // Kafka deletes it. What is open then stands before committed records for ever.
             let sentence = "Open transactions could not end without it.".to_owned();
-            return DeletedTopic {
-                key: key.clone(),
-                name,
-                id,
-                result: Err(BrokerError::InvalidTopic(sentence)),
-            };
-        }
-        assert!(deleted.insert(topic.id), "one topic is deleted once");
-        let change = Change::DeleteTopic { id: topic.id };
-        self.take(&change);
-        changes.push(change);
+            Err(BrokerError::InvalidTopic(sentence))
+        } else {
+            assert!(deleted.insert(topic.id), "one topic is deleted once");
+            let change = Change::DeleteTopic { id: topic.id };
+            self.take(&change);
+            changes.push(change);
+            Ok(())
+        };
         DeletedTopic {
             key: key.clone(),
-            name,
-            id,
-            result: Ok(()),
+            name: Some(topic.name.clone()),
+            id: Some(topic.id),
+            result,
         }
     }
 }
 
 fn refused_double(key: &TopicKey) -> DeletedTopic {
-    let (name, id, sentence) = match key {
-        TopicKey::Name(name) => (Some(name.clone()), None, "Duplicate topic name."),
-        TopicKey::Id(id) => (None, Some(*id), "Duplicate topic id."),
+    let sentence = match key {
+        TopicKey::Name(_) => "Duplicate topic name.",
+        TopicKey::Id(_) => "Duplicate topic id.",
     };
     let error = BrokerError::InvalidRequest(sentence.to_owned());
-    DeletedTopic {
-        key: key.clone(),
-        name,
-        id,
-        result: Err(error),
-    }
+    DeletedTopic::as_asked(key.clone(), Err(error))
 }
