@@ -3,7 +3,6 @@
 use crate::config::{BrokerSettings, ConfigChange, ConfigOutcome};
 use crate::coordinator::{self, CoordinatorMemory, Coordinators, Hosted};
 use crate::fetch::{FetchOutcome, FetchRequest, Fetches, HeldReply, ReplyMemory};
-use crate::group::{self, GroupAnswer};
 use crate::messages::{ShardReply, ShardRequest};
 use crate::metadata::{
     Controller, ControllerService, CreateTopic, CreateTopicOutcome, MetadataImage, MetadataState,
@@ -296,14 +295,6 @@ impl Broker {
     /// is made if it is not there.
     pub async fn ensure_group_coordinators(&self) -> Result<(), BrokerError> {
         coordinator::ensure(&self.inner, Groups::TOPIC).await
-    }
-
-    /// Asks the coordinators of groups, whichever shards have them; an answer for each, in order.
-    pub async fn ask_groups(
-        &self,
-        asks: Vec<(Arc<str>, tailwater_group::Request)>,
-    ) -> Vec<GroupAnswer> {
-        group::ask_groups(&self.inner, self.reach, asks).await
     }
 
     /// What went through the partitions of this shard.

@@ -1,7 +1,6 @@
 //! Groups on the runtime of coordinators: their topic, their messages between shards, and the check of offsets
 //! that come late.
 
-use std::rc::Rc;
 use std::sync::Arc;
 
 use tailwater_coordinator::{Record, Trouble};
@@ -17,7 +16,6 @@ use crate::coordinator::{
 use crate::messages::{ShardReply, ShardRequest};
 use crate::metadata::OFFSETS_TOPIC;
 use crate::partition::Partition;
-use crate::reach::Reach;
 
 /// What a coordinator of groups answers.
 pub(crate) type GroupAnswer = Result<Reply, GroupError>;
@@ -83,19 +81,20 @@ impl Hosted for Groups {
     }
 }
 
-/// Asks the coordinators of groups; an answer for each, in order.
-pub(crate) async fn ask_groups(
-    broker: &Rc<Inner>,
-    reach: Reach,
-    asks: Vec<(Arc<str>, Request)>,
-) -> Vec<GroupAnswer> {
-    let answers = ask::<Groups>(broker, reach, asks).await.into_iter();
-    answers
-        .map(|answer| answer.map_err(Trouble::into))
-        .collect()
-}
-
 impl Broker {
+    /// Asks the coordinators of groups, whichever shards have them; an answer for each, in order.
+    pub async fn ask_groups(&self, asks: Vec<(Arc<str>, Request)>) -> Vec<GroupAnswer> {
+        let answers = ask::<Groups>(&self.inner, self.reach, asks).await;
+        let told = |answer: Result<Reply, Trouble>| answer.map_err(Trouble::into);
+        answers.into_iter().map(told).collect()
+    }
+
+    /// Asks the coordinator of one group what is answered as soon as it is durable.
+    pub async fn ask_group(&self, group: Arc<str>, request: Request) -> GroupAnswer {
+        let mut answers = self.ask_groups(vec![(group, request)]).await;
+        answers.pop().expect("each ask has an answer")
+    }
+
     /// Asks the coordinator of a group what may wait for other members: a join or a sync.
     /// `taken` is called as soon as the coordinator has the request: what it keeps counts there then.
     /// Dropping the future forgets it.

@@ -3,6 +3,8 @@
 
 use crate::broker::Inner;
 use crate::messages::{ShardReply, ShardRequest};
+use futures_util::future::join_all;
+use std::collections::BTreeMap;
 use tailwater_shards::{Counter, MeshClosed, PendingReply, ShardId, count};
 use tailwater_storage::TopicPartition;
 
@@ -49,4 +51,39 @@ impl Inner {
     ) -> Result<ShardReply, MeshClosed> {
         self.send(to, request).await.await
     }
+}
+
+/// Splits questions by their owners, asks all owners at once, and puts the answers in the questions' order. A
+/// question that has no owner is answered with why; an owner that fails, fails all of its questions.
+pub(crate) async fn ask_owners<Q, A, E: Clone>(
+    questions: impl Iterator<Item = Result<(ShardId, Q), E>>,
+    ask: impl AsyncFn(ShardId, Vec<Q>) -> Result<Vec<Result<A, E>>, E>,
+) -> Vec<Result<A, E>> {
+    let mut answers = Vec::new();
+    let mut shares: BTreeMap<ShardId, (Vec<usize>, Vec<Q>)> = BTreeMap::new();
+    for (place, question) in questions.enumerate() {
+        match question {
+            Err(error) => answers.push(Some(Err(error))),
+            Ok((owner, question)) => {
+                let (places, share) = shares.entry(owner).or_default();
+                places.push(place);
+                share.push(question);
+                answers.push(None);
+            }
+        }
+    }
+    let (places, asked): (Vec<_>, Vec<_>) = shares
+        .into_iter()
+        .map(|(owner, (places, share))| (places, ask(owner, share)))
+        .unzip();
+    for (places, share) in places.into_iter().zip(join_all(asked).await) {
+        let failed = |error: E| places.iter().map(|_| Err(error.clone())).collect();
+        let share = share.unwrap_or_else(failed);
+        assert_eq!(places.len(), share.len(), "an owner answers every question");
+        for (place, answer) in places.into_iter().zip(share) {
+            answers[place] = Some(answer);
+        }
+    }
+    let answer = |answer: Option<_>| answer.expect("every question was asked or refused");
+    answers.into_iter().map(answer).collect()
 }

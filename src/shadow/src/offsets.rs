@@ -293,11 +293,7 @@ impl Offsets {
     async fn ask(&self, group: &str, request: Request) -> Result<Reply, GroupError> {
         let due = now() + self.shadow.config.refresh;
         loop {
-            let mut answers = self
-                .broker
-                .ask_groups(vec![(group.into(), request.clone())])
-                .await;
-            match answers.pop().expect("each request has its answer") {
+            match self.broker.ask_group(group.into(), request.clone()).await {
                 Err(GroupError::CoordinatorLoadInProgress) if now() < due => sleep(TICK).await,
                 answer => return answer,
             }

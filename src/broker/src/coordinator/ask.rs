@@ -21,7 +21,7 @@ use super::runtime::{Asked, Runtime};
 use super::waiting::{Answer, Settled, Slot};
 use super::{Coordinators, Hosted};
 use crate::broker::Inner;
-use crate::reach::Reach;
+use crate::reach::{Reach, ask_owners};
 use crate::until::Until;
 
 /// A request to the coordinator on a partition.
@@ -73,48 +73,21 @@ pub(crate) async fn ask<M: Hosted>(
     reach: Reach,
     asks: Vec<(Arc<str>, M::Request)>,
 ) -> Vec<Answer<M::Reply>> {
-    let mut answers: Vec<Option<Answer<M::Reply>>> = Vec::new();
-    let mut shares: BTreeMap<ShardId, (Vec<usize>, Vec<Asking<M>>)> = BTreeMap::new();
-    for (place, (id, request)) in asks.into_iter().enumerate() {
-        match within_reach::<M>(broker, reach, &id) {
-            Ok((partition, owner)) => {
-                let (places, asks) = shares.entry(owner).or_default();
-                places.push(place);
-                asks.push(Asking { partition, request });
-                answers.push(None);
-            }
-            Err(trouble) => answers.push(Some(Err(trouble))),
+    let routed = asks.into_iter().map(|(id, request)| {
+        let (partition, owner) = within_reach::<M>(broker, reach, &id)?;
+        Ok((owner, Asking::<M> { partition, request }))
+    });
+    ask_owners(routed, async |owner, asks| {
+        if owner == broker.shard {
+            return Ok(answer_each(broker.clone(), asks).await);
         }
-    }
-    let asked = shares
-        .into_iter()
-        .map(
-            |(owner, (places, asks))| async move { (places, ask_owner(broker, owner, asks).await) },
-        );
-    for (places, share) in join_all(asked).await {
-        assert_eq!(places.len(), share.len(), "an owner answers every ask");
-        for (place, answer) in places.into_iter().zip(share) {
-            answers[place] = Some(answer);
+        let reply = broker.call(owner, M::request(Ask::Each(asks))).await;
+        match reply.ok().and_then(M::answered) {
+            Some(Answered::Each(answers)) => Ok(answers),
+            _ => Err(Trouble::NotAvailable),
         }
-    }
-    let answer = |answer: Option<Answer<M::Reply>>| answer.expect("each ask has an answer");
-    answers.into_iter().map(answer).collect()
-}
-
-async fn ask_owner<M: Hosted>(
-    broker: &Rc<Inner>,
-    owner: ShardId,
-    asks: Vec<Asking<M>>,
-) -> Vec<Answer<M::Reply>> {
-    if owner == broker.shard {
-        return answer_each(broker.clone(), asks).await;
-    }
-    let count = asks.len();
-    let reply = broker.call(owner, M::request(Ask::Each(asks))).await;
-    match reply.ok().and_then(M::answered) {
-        Some(Answered::Each(answers)) => answers,
-        _ => (0..count).map(|_| Err(Trouble::NotAvailable)).collect(),
-    }
+    })
+    .await
 }
 
 /// The partition that an id belongs to, and the shard that has it.

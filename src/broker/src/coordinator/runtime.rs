@@ -244,14 +244,6 @@ impl<M: Hosted> Runtime<M> {
         self.work.take()
     }
 
-    /// One step, of what only the broker tells the machine. False: the machine has to be loaded anew.
-    pub(crate) fn tell(
-        &self,
-        event: impl FnOnce(&mut M, &Moment) -> Outcome<M::Reply, M::Work>,
-    ) -> bool {
-        self.step(event)
-    }
-
     fn moment(&self) -> Moment {
         let memory = self.share.memory();
         Moment {
@@ -269,8 +261,11 @@ impl<M: Hosted> Runtime<M> {
         self.share.memory().is_disk_full()
     }
 
-    /// One step; false if its records could not be appended.
-    fn step(&self, event: impl FnOnce(&mut M, &Moment) -> Outcome<M::Reply, M::Work>) -> bool {
+    /// One step. False: its records could not be appended, and the machine has to be loaded anew.
+    pub(crate) fn step(
+        &self,
+        event: impl FnOnce(&mut M, &Moment) -> Outcome<M::Reply, M::Work>,
+    ) -> bool {
         let outcome = {
             let mut state = self.state.borrow_mut();
             let Phase::Serving(machine) = &mut *state else {

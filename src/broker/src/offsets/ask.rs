@@ -10,10 +10,8 @@ use crate::broker::{Broker, Inner};
 use crate::messages::{ShardReply, ShardRequest};
 use crate::metadata::{MetadataImage, TopicTarget};
 use crate::producer_state::ActiveProducer;
-use crate::reach::Reach;
-use futures_util::future::join_all;
+use crate::reach::ask_owners;
 use std::collections::BTreeMap;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use tailwater_shards::{ShardId, timeout};
@@ -26,12 +24,9 @@ impl Broker {
         isolation: Isolation,
         queries: Vec<OffsetQuery>,
     ) -> Vec<Result<OffsetFound, BrokerError>> {
-        let (broker, reach) = (&self.inner, self.reach);
-        let targets = queries
-            .iter()
-            .map(|query| resolve(broker, reach, query.topic, query.partition))
-            .collect();
-        scatter(broker, targets, queries, async |owner, queries| {
+        let broker = &self.inner;
+        let route = |query: OffsetQuery| self.route(query.topic, query.partition, query);
+        ask_owners(queries.into_iter().map(route), async |owner, queries| {
             if owner == broker.shard {
                 return Ok(answer_list_offsets(broker.clone(), isolation, queries).await);
             }
@@ -49,15 +44,10 @@ impl Broker {
 
     /// Where leader epochs end; one outcome for each query, in order.
     pub async fn epoch_ends(&self, queries: Vec<EpochQuery>) -> Vec<Result<EpochEnd, BrokerError>> {
-        let (broker, reach) = (&self.inner, self.reach);
-        let targets = queries
-            .iter()
-            .map(|query| resolve(broker, reach, query.topic, query.partition))
-            .collect();
-        scatter(
-            broker,
-            targets,
-            queries,
+        let broker = &self.inner;
+        let route = |query: EpochQuery| self.route(query.topic, query.partition, query);
+        ask_owners(
+            queries.into_iter().map(route),
             async |owner, queries| match broker.call(owner, ShardRequest::EpochEnds(queries)).await
             {
                 Ok(ShardReply::EpochEnds(outcomes)) => Ok(outcomes),
@@ -73,16 +63,12 @@ impl Broker {
         parts: Vec<DeleteRecords>,
         wait_max: Duration,
     ) -> Vec<LowWatermark> {
-        let (broker, reach) = (&self.inner, self.reach);
-        let targets = parts
-            .iter()
-            .map(|part| {
-                check_deletable(broker, part.topic)?;
-                resolve(broker, reach, part.topic, part.partition)
-            })
-            .collect();
-        let offsets = parts.iter().map(|part| part.offset).collect();
-        scatter(broker, targets, offsets, async |owner, parts| {
+        let broker = &self.inner;
+        let route = |part: DeleteRecords| {
+            check_deletable(broker, part.topic)?;
+            self.route(part.topic, part.partition, part.offset)
+        };
+        ask_owners(parts.into_iter().map(route), async |owner, parts| {
             let asked = async {
                 if owner == broker.shard {
                     return Ok(answer_delete_records(broker.clone(), parts).await);
@@ -107,10 +93,8 @@ impl Broker {
         let image = broker.image();
         let mut wanted = wanted_partitions(&image, query);
         wanted.retain(|(_, tp)| reach.covers_partition(broker, *tp));
-        let targets = wanted.iter().map(|(_, tp)| Ok(*tp)).collect();
-        let nothing = vec![(); wanted.len()];
-        let sizes = scatter(broker, targets, nothing, async |owner, asked| {
-            let tps = asked.into_iter().map(|(tp, _)| tp).collect();
+        let routed = wanted.iter().map(|(_, tp)| Ok((broker.owner(*tp), *tp)));
+        let sizes = ask_owners(routed, async |owner, tps| {
             match broker.call(owner, ShardRequest::LogSizes(tps)).await {
                 Ok(ShardReply::LogSizes(outcomes)) => Ok(outcomes.into_iter().map(Ok).collect()),
                 _ => Err(BrokerError::ShuttingDown),
@@ -140,25 +124,37 @@ impl Broker {
             topics,
         })
     }
-}
 
-/// Which producers partitions remember.
-pub(crate) async fn ask_producers(
-    broker: &Rc<Inner>,
-    reach: Reach,
-    partitions: Vec<(TopicTarget, i32)>,
-) -> Vec<Result<Vec<ActiveProducer>, BrokerError>> {
-    let targets = partitions.iter();
-    let targets = targets.map(|(topic, partition)| resolve(broker, reach, *topic, *partition));
-    let targets = targets.collect();
-    scatter(broker, targets, partitions, async |owner, asked| {
-        let tps = asked.into_iter().map(|(tp, _)| tp).collect();
-        match broker.call(owner, ShardRequest::Producers(tps)).await {
-            Ok(ShardReply::Producers(outcomes)) => Ok(outcomes),
-            _ => Err(BrokerError::ShuttingDown),
+    /// Which producers partitions remember; an outcome for each, in order.
+    pub async fn producers(
+        &self,
+        partitions: Vec<(TopicTarget, i32)>,
+    ) -> Vec<Result<Vec<ActiveProducer>, BrokerError>> {
+        let route = |(topic, partition)| self.route(topic, partition, ());
+        ask_owners(partitions.into_iter().map(route), async |owner, asked| {
+            let tps = asked.into_iter().map(|(tp, ())| tp).collect();
+            match self.inner.call(owner, ShardRequest::Producers(tps)).await {
+                Ok(ShardReply::Producers(outcomes)) => Ok(outcomes),
+                _ => Err(BrokerError::ShuttingDown),
+            }
+        })
+        .await
+    }
+
+    /// A question about a partition, with the shard that is to be asked.
+    fn route<Q>(
+        &self,
+        topic: TopicTarget,
+        partition: i32,
+        question: Q,
+    ) -> Result<(ShardId, (TopicPartition, Q)), BrokerError> {
+        let broker = &self.inner;
+        let tp = TopicPartition::new(broker.image().topic_with(topic, partition)?.id, partition);
+        match self.reach.covers_partition(broker, tp) {
+            true => Ok((broker.owner(tp), (tp, question))),
+            false => Err(BrokerError::NotLeaderOrFollower),
         }
-    })
-    .await
+    }
 }
 
 /// What coordinators live by is not for others to delete.
@@ -204,72 +200,5 @@ fn wanted_partitions(image: &MetadataImage, query: LogDirQuery) -> Vec<(Arc<str>
     wanted
         .into_iter()
         .map(|((name, _), tp)| (name, tp))
-        .collect()
-}
-
-fn resolve(
-    broker: &Rc<Inner>,
-    reach: Reach,
-    topic: TopicTarget,
-    partition: i32,
-) -> Result<TopicPartition, BrokerError> {
-    let tp = TopicPartition::new(broker.image().topic_with(topic, partition)?.id, partition);
-    if reach.covers_partition(broker, tp) {
-        Ok(tp)
-    } else {
-        Err(BrokerError::NotLeaderOrFollower)
-    }
-}
-
-/// The places of some questions in the request, and the questions.
-type Share<Q> = (Vec<usize>, Vec<(TopicPartition, Q)>);
-
-/// Splits questions by owner, asks all owners at once, and puts the answers in the questions' order.
-async fn scatter<Q, A>(
-    broker: &Rc<Inner>,
-    targets: Vec<Result<TopicPartition, BrokerError>>,
-    questions: Vec<Q>,
-    ask: impl AsyncFn(
-        ShardId,
-        Vec<(TopicPartition, Q)>,
-    ) -> Result<Vec<Result<A, BrokerError>>, BrokerError>,
-) -> Vec<Result<A, BrokerError>> {
-    assert_eq!(
-        targets.len(),
-        questions.len(),
-        "every question has a target"
-    );
-    let mut answers: Vec<Option<Result<A, BrokerError>>> = Vec::with_capacity(targets.len());
-    let mut shares: BTreeMap<ShardId, Share<Q>> = BTreeMap::new();
-    for (place, (target, question)) in targets.into_iter().zip(questions).enumerate() {
-        match target {
-            Err(error) => answers.push(Some(Err(error))),
-            Ok(tp) => {
-                let (places, share) = shares.entry(broker.owner(tp)).or_default();
-                places.push(place);
-                share.push((tp, question));
-                answers.push(None);
-            }
-        }
-    }
-    let (places, asked): (Vec<_>, Vec<_>) = shares
-        .into_iter()
-        .map(|(owner, (places, share))| (places, ask(owner, share)))
-        .unzip();
-    for (places, outcomes) in places.into_iter().zip(join_all(asked).await) {
-        let failed = |error: BrokerError| places.iter().map(|_| Err(error.clone())).collect();
-        let outcomes = outcomes.unwrap_or_else(failed);
-        assert_eq!(
-            places.len(),
-            outcomes.len(),
-            "an owner answers every question"
-        );
-        for (place, outcome) in places.into_iter().zip(outcomes) {
-            answers[place] = Some(outcome);
-        }
-    }
-    answers
-        .into_iter()
-        .map(|answer| answer.expect("every question was asked or refused"))
         .collect()
 }

@@ -100,4 +100,3 @@ pub(crate) use answer::{
     answer_delete_records, answer_epoch_ends, answer_list_offsets, answer_log_sizes,
     answer_producers,
 };
-pub(crate) use ask::ask_producers;

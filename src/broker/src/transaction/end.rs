@@ -105,7 +105,7 @@ pub(super) fn carry_out(
         if is_over(&broker, &runtime) {
             return;
         }
-        let sound = runtime.tell(|machine, moment| machine.ended(moment, &work.id, work.token));
+        let sound = runtime.step(|machine, moment| machine.ended(moment, &work.id, work.token));
         Coordinators::follow(&broker, &runtime, sound);
     })
     .detach();

@@ -12,13 +12,13 @@ use tailwater_coordinator::Trouble;
 use tailwater_shards::ShardId;
 use tailwater_shards::planted::{self, Planted};
 use tailwater_transaction::{
-    AddPartitions, Added, Partitions, Reply, Request, TransactionError, Transactions,
+    AddPartitions, Added, Partitions, Request, TransactionError, Transactions,
 };
 
-use super::foreign;
+use super::added;
 use crate::BrokerError;
 use crate::broker::Inner;
-use crate::coordinator::{ask_here, coordinator_of};
+use crate::coordinator::{ask_here, ask_parked, coordinator_of};
 use crate::reach::Reach;
 use crate::until::Until;
 
@@ -33,15 +33,6 @@ pub struct ProducerTransaction {
     pub can_abort: bool,
 }
 
-/// The coordinator has said that partitions belong to a transaction.
-#[derive(Debug)]
-pub(crate) struct Joined {
-    /// The transaction's number.
-    pub(crate) token: u64,
-    /// Those that do not.
-    pub(crate) missing: Partitions,
-}
-
 /// Asks the coordinator about partitions that a produce has batches for. `owners` have them. When this returns,
 /// the batches may be appended.
 pub(crate) async fn join(
@@ -50,7 +41,7 @@ pub(crate) async fn join(
     producer: (i64, i16),
     partitions: Partitions,
     owners: &[ShardId],
-) -> Result<Joined, BrokerError> {
+) -> Result<Added, BrokerError> {
     let add = AddPartitions {
         id: transaction.id.clone(),
         producer_id: producer.0,
@@ -58,39 +49,26 @@ pub(crate) async fn join(
         version: if transaction.adds { 2 } else { 0 },
         partitions,
     };
-    let asked = match transaction.adds {
-        true => ask(broker, owners, Request::Add(add)).await,
-        false => ask(broker, owners, Request::Verify(add)).await,
+    let request = match transaction.adds {
+        true => Request::Add(add),
+        false => Request::Verify(add),
     };
-    let added = asked.map_err(|error| told(error, transaction))?;
-    Ok(Joined {
-        token: added.token,
-        missing: added.missing,
-    })
+    let asked = ask(broker, &transaction.id, owners, request).await;
+    asked.map_err(|error| told(error, transaction))
 }
 
 async fn ask(
     broker: &Rc<Inner>,
+    id: &str,
     owners: &[ShardId],
     request: Request,
 ) -> Result<Added, TransactionError> {
-    let id = match &request {
-        Request::Add(add) | Request::Verify(add) => add.id.clone(),
-        _ => unreachable!("nothing else joins"),
-    };
-    let (partition, owner) = coordinator_of::<Transactions>(broker, &id)?;
+    let (partition, owner) = coordinator_of::<Transactions>(broker, id)?;
     if owner != broker.shard {
         // Whichever port the batches came to: a client does not ask the coordinator for them.
-        return match request {
-            Request::Add(add) => super::add(broker, Reach::All, add).await,
-            Request::Verify(add) => super::verify(broker, Reach::All, add).await,
-            _ => unreachable!("nothing else joins"),
-        };
+        return added(ask_parked::<Transactions>(broker, Reach::All, id, request, || {}).await?);
     }
     let (reply, durable) = ask_here::<Transactions>(broker, partition, request).await?;
-    let Reply::Added(added) = reply else {
-        foreign(&reply)
-    };
     let durable = planted::twist(Planted::AppendedBeforeJoined, durable, |_| None);
     // On the coordinator's own shard the batches lie behind its record in the same write-ahead log.
     if let Some(durable) = durable
@@ -101,7 +79,7 @@ async fn ask(
         let durable = Until::durable(broker, runtime.partition().position(durable)).await;
         durable.map_err(|_| TransactionError::CoordinatorNotAvailable)?;
     }
-    added
+    added(reply)
 }
 
 /// What a producer is told of the coordinator's refusal: it may know no other error, or take it for another.

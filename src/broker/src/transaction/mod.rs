@@ -28,11 +28,9 @@ use crate::coordinator::{
     coordinator_of,
 };
 use crate::messages::{ShardReply, ShardRequest};
-use crate::metadata::{TRANSACTIONS_TOPIC, TopicTarget};
-use crate::offsets::ask_producers;
+use crate::metadata::TRANSACTIONS_TOPIC;
 use crate::producer_ids::fresh_producer_id;
 use crate::producer_state::TransactionEnd;
-use crate::reach::Reach;
 
 pub use crate::producer_state::ActiveProducer;
 pub(crate) use end::{Ending, end_here, end_in};
@@ -95,37 +93,10 @@ fn foreign(reply: &Reply) -> ! {
     unreachable!("the reply belongs to the request: {reply:?}")
 }
 
-/// Asks what may be held until the last transaction of the id has ended. Dropping the future forgets it.
-async fn ask_one(
-    broker: &Rc<Inner>,
-    reach: Reach,
-    id: &str,
-    request: Request,
-) -> Result<Reply, Trouble> {
-    ask_parked::<Transactions>(broker, reach, id, request, || {}).await
-}
-
-/// InitProducerId with a transactional id: the producer id and epoch.
-pub(crate) async fn init(
-    broker: &Rc<Inner>,
-    reach: Reach,
-    id: Arc<str>,
-    timeout_ms: i32,
-    expected: Option<(i64, i16)>,
-) -> Answer<(i64, i16)> {
-    // There may be no coordinator yet that could say so.
-    if id.is_empty() {
-        return Err(TransactionError::InvalidRequest);
-    }
-    let fresh = fresh(broker).await?;
-    let init = Init {
-        id: id.clone(),
-        timeout_ms,
-        expected,
-        fresh,
-    };
-    match ask_one(broker, reach, &id, Request::Init(init)).await? {
-        Reply::Initialised(result) => result,
+/// The reply to `Add` or `Verify`.
+fn added(reply: Reply) -> Answer<Added> {
+    match reply {
+        Reply::Added(result) => result,
         other => foreign(&other),
     }
 }
@@ -133,72 +104,6 @@ pub(crate) async fn init(
 async fn fresh(broker: &Rc<Inner>) -> Answer<i64> {
     let fresh = fresh_producer_id(broker).await;
     fresh.map_err(|_| TransactionError::CoordinatorNotAvailable)
-}
-
-/// Adds partitions to a producer's transaction.
-pub(crate) async fn add(broker: &Rc<Inner>, reach: Reach, add: AddPartitions) -> Answer<Added> {
-    let id = add.id.clone();
-    match ask_one(broker, reach, &id, Request::Add(add)).await? {
-        Reply::Added(result) => result,
-        other => foreign(&other),
-    }
-}
-
-/// Tells which partitions do not belong to a producer's transaction.
-pub(crate) async fn verify(broker: &Rc<Inner>, reach: Reach, add: AddPartitions) -> Answer<Added> {
-    let id = add.id.clone();
-    match ask_one(broker, reach, &id, Request::Verify(add)).await? {
-        Reply::Added(result) => result,
-        other => foreign(&other),
-    }
-}
-
-/// EndTxn: the producer id and epoch to go on with, -1 for clients that keep theirs.
-pub(crate) async fn end(
-    broker: &Rc<Inner>,
-    reach: Reach,
-    mut end: EndRequest,
-) -> Answer<(i64, i16)> {
-    let id = end.id.clone();
-
-    if end.epoch >= i16::MAX - 1 {
-        end.fresh = fresh(broker).await?;
-    }
-    match ask_one(broker, reach, &id, Request::End(end)).await? {
-        Reply::Ended(result) => result,
-        other => foreign(&other),
-    }
-}
-
-/// DescribeTransactions; an answer for each id, in order.
-pub(crate) async fn describe(
-    broker: &Rc<Inner>,
-    reach: Reach,
-    ids: Vec<Arc<str>>,
-) -> Vec<Answer<Described>> {
-    let asks = ids
-        .into_iter()
-        .map(|id| (id.clone(), Request::Describe(id)));
-    let answers = ask::<Transactions>(broker, reach, asks.collect()).await;
-    let described = |answer: Result<Reply, Trouble>| match answer? {
-        Reply::Described(result) => result,
-        other => foreign(&other),
-    };
-    answers.into_iter().map(described).collect()
-}
-
-/// ListTransactions, over all coordinators within reach.
-pub(crate) async fn list(
-    broker: &Rc<Inner>,
-    reach: Reach,
-    filters: Filters,
-) -> Answer<Vec<Listed>> {
-    let replies = ask_all::<Transactions>(broker, reach, Request::List(filters)).await?;
-    let listed = replies.into_iter().map(|reply| match reply {
-        Reply::Listed(listed) => listed,
-        other => foreign(&other),
-    });
-    Ok(listed.flatten().collect())
 }
 
 /// The end of a producer's transaction as another broker, or who administers the cluster, has it written.
@@ -246,49 +151,73 @@ impl Broker {
         {
             return Ok((known.producer_id, known.epoch + 1));
         }
-        init(&self.inner, self.reach, id, timeout_ms, expected).await
+        // There may be no coordinator yet that could say so.
+        if id.is_empty() {
+            return Err(TransactionError::InvalidRequest);
+        }
+        let init = Init {
+            id: id.clone(),
+            timeout_ms,
+            expected,
+            fresh: fresh(&self.inner).await?,
+        };
+        match self.ask_transaction(&id, Request::Init(init)).await? {
+            Reply::Initialised(result) => result,
+            other => foreign(&other),
+        }
     }
 
     /// Adds partitions to a producer's transaction.
-    pub async fn add_to_transaction(
-        &self,
-        partitions: AddPartitions,
-    ) -> Result<(), TransactionError> {
-        add(&self.inner, self.reach, partitions).await.map(|_| ())
+    pub async fn add_to_transaction(&self, add: AddPartitions) -> Answer<()> {
+        let id = add.id.clone();
+        added(self.ask_transaction(&id, Request::Add(add)).await?).map(|_| ())
     }
 
     /// Which of the partitions do not belong to a producer's transaction.
-    pub async fn verify_in_transaction(
-        &self,
-        partitions: AddPartitions,
-    ) -> Result<Partitions, TransactionError> {
-        let verified = verify(&self.inner, self.reach, partitions).await;
-        verified.map(|added| added.missing)
+    pub async fn verify_in_transaction(&self, add: AddPartitions) -> Answer<Partitions> {
+        let id = add.id.clone();
+        Ok(added(self.ask_transaction(&id, Request::Verify(add)).await?)?.missing)
     }
 
     /// EndTxn: the producer id and epoch to go on with, -1 for clients that keep theirs. It answers when the
     /// decision is durable.
-    pub async fn end_transaction(
-        &self,
-        ending: EndRequest,
-    ) -> Result<(i64, i16), TransactionError> {
-        end(&self.inner, self.reach, ending).await
+    pub async fn end_transaction(&self, mut end: EndRequest) -> Answer<(i64, i16)> {
+        let id = end.id.clone();
+        if end.epoch >= i16::MAX - 1 {
+            end.fresh = fresh(&self.inner).await?;
+        }
+        match self.ask_transaction(&id, Request::End(end)).await? {
+            Reply::Ended(result) => result,
+            other => foreign(&other),
+        }
+    }
+
+    /// Asks what may be held until the last transaction of the id has ended. Dropping the future forgets it.
+    async fn ask_transaction(&self, id: &str, request: Request) -> Result<Reply, Trouble> {
+        ask_parked::<Transactions>(&self.inner, self.reach, id, request, || {}).await
     }
 
     /// Describes transactional ids; an answer for each, in order.
-    pub async fn describe_transactions(
-        &self,
-        ids: Vec<Arc<str>>,
-    ) -> Vec<Result<Described, TransactionError>> {
-        describe(&self.inner, self.reach, ids).await
+    pub async fn describe_transactions(&self, ids: Vec<Arc<str>>) -> Vec<Answer<Described>> {
+        let asks = ids
+            .into_iter()
+            .map(|id| (id.clone(), Request::Describe(id)));
+        let answers = ask::<Transactions>(&self.inner, self.reach, asks.collect()).await;
+        let described = |answer: Result<Reply, Trouble>| match answer? {
+            Reply::Described(result) => result,
+            other => foreign(&other),
+        };
+        answers.into_iter().map(described).collect()
     }
 
     /// Lists transactional ids; those of this shard only if it answers for itself alone.
-    pub async fn list_transactions(
-        &self,
-        filters: Filters,
-    ) -> Result<Vec<Listed>, TransactionError> {
-        list(&self.inner, self.reach, filters).await
+    pub async fn list_transactions(&self, filters: Filters) -> Answer<Vec<Listed>> {
+        let asked = ask_all::<Transactions>(&self.inner, self.reach, Request::List(filters));
+        let listed = asked.await?.into_iter().map(|reply| match reply {
+            Reply::Listed(listed) => listed,
+            other => foreign(&other),
+        });
+        Ok(listed.flatten().collect())
     }
 
     /// Writes the end of a transaction to partitions; an outcome for each, in order, when it is durable.
@@ -319,13 +248,5 @@ impl Broker {
             None => Err(BrokerError::UnknownTopicOrPartition),
         };
         tps.iter().map(outcome).collect()
-    }
-
-    /// Which producers partitions remember; an outcome for each, in order.
-    pub async fn producers(
-        &self,
-        partitions: Vec<(TopicTarget, i32)>,
-    ) -> Vec<Result<Vec<ActiveProducer>, BrokerError>> {
-        ask_producers(&self.inner, self.reach, partitions).await
     }
 }

@@ -13,7 +13,7 @@ use tailwater_wire::messages::{
 };
 
 use super::common::text;
-use super::groups::{foreign, owned, shown, shown_option};
+use super::groups::{ask_each, foreign, shown, shown_option};
 use crate::router::RequestContext;
 use crate::security::{Authorizer, OPERATIONS_NOT_ASKED};
 use crate::shard::Shard;
@@ -21,6 +21,9 @@ use crate::shard::Shard;
 /// What a member speaks: the classic protocol, or the new one.
 const CLASSIC: i8 = 0;
 const CONSUMER: i8 = 1;
+
+const TOPICS_DENIED: &str =
+    "The group has described topic(s) that the client is not authorized to describe.";
 
 pub(crate) async fn handle(
     shard: &Shard,
@@ -32,34 +35,23 @@ pub(crate) async fn handle(
         .group_ids
         .into_iter()
         .partition(|group| authorizer.may_group(Operation::Describe, group));
-    let asks = groups.iter().map(|group| {
-        let group = owned(group);
-        (group.clone(), Request::ConsumerDescribe(group))
-    });
-    let answers = shard.broker.ask_groups(asks.collect()).await;
-    let is_asked = request.include_authorized_operations;
-    let groups = groups
-        .into_iter()
-        .zip(answers)
-        .map(|(id, answer)| {
-            let operations = match is_asked {
-                true => authorizer.operations(ResourceType::Group, &id),
-                false => OPERATIONS_NOT_ASKED,
-            };
-            let described = match answer {
-                Ok(Reply::ConsumerDescribed(described)) => described,
-                Ok(other) => foreign(&other),
-                Err(error) => Err(error),
-            };
-            match described {
-                Ok(description) if !may_see(&authorizer, &description) => {
-                    let sentence = "The group has described topic(s) that the client is not authorized to describe.";
-                    failed(id, &GroupError::TopicDenied).with_error_message(Some(text(sentence)))
-                }
-                Ok(description) => found(id, description).with_authorized_operations(operations),
-                Err(error) => failed(id, &error),
+    let answers = ask_each(shard, groups, Request::ConsumerDescribe).await;
+    let groups = answers.map(|(id, answer)| {
+        let operations = match request.include_authorized_operations {
+            true => authorizer.operations(ResourceType::Group, &id),
+            false => OPERATIONS_NOT_ASKED,
+        };
+        match answer {
+            Ok(Reply::ConsumerDescribed(Ok(group))) if may_see(&authorizer, &group) => {
+                found(id, group).with_authorized_operations(operations)
             }
-        });
+            Ok(Reply::ConsumerDescribed(Ok(_))) => {
+                failed(id, &GroupError::TopicDenied).with_error_message(Some(text(TOPICS_DENIED)))
+            }
+            Ok(Reply::ConsumerDescribed(Err(error))) | Err(error) => failed(id, &error),
+            Ok(other) => foreign(&other),
+        }
+    });
     let denied = denied.into_iter();
     let denied = denied.map(|id| failed(id, &GroupError::Denied).with_error_message(None));
     let groups = denied.chain(groups).collect();

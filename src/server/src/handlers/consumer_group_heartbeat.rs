@@ -7,7 +7,7 @@ use tailwater_wire::messages::consumer_group_heartbeat_response::{Assignment, To
 use tailwater_wire::messages::{ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse};
 
 use super::common::text;
-use super::groups::{ask, foreign, identity, owned, owned_option, shown};
+use super::groups::{foreign, identity, owned, owned_option, shown};
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
@@ -29,7 +29,11 @@ pub(crate) async fn handle(
     }
     let heartbeat = heartbeat(context, request);
     let group = heartbeat.group.clone();
-    let result = match ask(shard, group, Request::ConsumerHeartbeat(heartbeat)).await {
+    let result = match shard
+        .broker
+        .ask_group(group, Request::ConsumerHeartbeat(heartbeat))
+        .await
+    {
         Ok(Reply::ConsumerHeartbeat(result)) => result,
         Ok(other) => foreign(&other),
         Err(error) => Err(error),

@@ -8,7 +8,7 @@ use tailwater_wire::Response;
 use tailwater_wire::messages::delete_groups_response::DeletableGroupResult;
 use tailwater_wire::messages::{DeleteGroupsRequest, DeleteGroupsResponse};
 
-use super::groups::{code_of, foreign, owned};
+use super::groups::{ask_each, code_of, foreign};
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
@@ -24,12 +24,8 @@ pub(crate) async fn handle(
     let (groups, denied): (Vec<_>, Vec<_>) = groups
         .into_iter()
         .partition(|group| authorizer.may_group(Operation::Delete, group));
-    let asks = groups.iter().map(|group| {
-        let group = owned(group);
-        (group.clone(), Request::Delete(group))
-    });
-    let answers = shard.broker.ask_groups(asks.collect()).await;
-    let results = groups.into_iter().zip(answers).map(|(id, answer)| {
+    let answers = ask_each(shard, groups, Request::Delete).await;
+    let results = answers.map(|(id, answer)| {
         let result = match answer {
             Ok(Reply::Deleted(result)) => result,
             Ok(other) => foreign(&other),

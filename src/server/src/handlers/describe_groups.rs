@@ -7,7 +7,7 @@ use tailwater_wire::messages::describe_groups_response::{DescribedGroup, Describ
 use tailwater_wire::messages::{DescribeGroupsRequest, DescribeGroupsResponse, GroupId};
 
 use super::common::text;
-use super::groups::{foreign, owned, shown, shown_option};
+use super::groups::{ask_each, foreign, shown, shown_option};
 use crate::router::RequestContext;
 use crate::security::OPERATIONS_NOT_ASKED;
 use crate::shard::Shard;
@@ -29,13 +29,9 @@ pub(crate) async fn handle(
         .groups
         .into_iter()
         .partition(|group| authorizer.may_group(Operation::Describe, group));
-    let asks = groups.iter().map(|group| {
-        let group = owned(group);
-        (group.clone(), Request::Describe(group))
-    });
-    let answers = shard.broker.ask_groups(asks.collect()).await;
+    let answers = ask_each(shard, groups, Request::Describe).await;
     let is_asked = request.include_authorized_operations;
-    let groups = groups.into_iter().zip(answers).map(|(id, answer)| {
+    let groups = answers.map(|(id, answer)| {
         let operations = match is_asked {
             true => authorizer.operations(ResourceType::Group, &id),
             false => OPERATIONS_NOT_ASKED,

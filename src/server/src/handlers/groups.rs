@@ -7,6 +7,7 @@ use tailwater_broker::error_code::NONE;
 use tailwater_broker::metadata::MetadataImage;
 use tailwater_group::{GroupError, Identity, Reply, Request};
 use tailwater_wire::StrBytes;
+use tailwater_wire::messages::GroupId;
 use uuid::Uuid;
 
 use crate::router::RequestContext;
@@ -46,14 +47,16 @@ pub(super) fn identity(context: &RequestContext) -> Identity {
     }
 }
 
-/// Asks the coordinator of one group what is answered as soon as it is durable.
-pub(super) async fn ask(
+/// Asks the coordinator of each group the same about it; the groups with their answers.
+pub(super) async fn ask_each(
     shard: &Shard,
-    group: Arc<str>,
-    request: Request,
-) -> Result<Reply, GroupError> {
-    let mut answers = shard.broker.ask_groups(vec![(group, request)]).await;
-    answers.pop().expect("each ask has an answer")
+    groups: Vec<GroupId>,
+    request: fn(Arc<str>) -> Request,
+) -> impl Iterator<Item = (GroupId, Result<Reply, GroupError>)> {
+    let names = groups.iter().map(|group| owned(group));
+    let asks = names.map(|group| (group.clone(), request(group)));
+    let answers = shard.broker.ask_groups(asks.collect()).await;
+    groups.into_iter().zip(answers)
 }
 
 /// A reply that does not belong to its request: a mistake of ours.

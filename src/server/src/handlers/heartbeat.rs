@@ -5,7 +5,7 @@ use tailwater_security::Operation;
 use tailwater_wire::Response;
 use tailwater_wire::messages::{HeartbeatRequest, HeartbeatResponse};
 
-use super::groups::{ask, code_of, foreign, owned, owned_option};
+use super::groups::{code_of, foreign, owned, owned_option};
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
@@ -25,7 +25,11 @@ pub(crate) async fn handle(
         member: owned(&request.member_id),
         instance: owned_option(request.group_instance_id.as_ref()),
     };
-    let result = match ask(shard, group, Request::Heartbeat(heartbeat)).await {
+    let result = match shard
+        .broker
+        .ask_group(group, Request::Heartbeat(heartbeat))
+        .await
+    {
         Ok(Reply::Heartbeat(result)) => result,
         Ok(other) => foreign(&other),
         Err(error) => Err(error),

@@ -7,7 +7,7 @@ use tailwater_wire::messages::leave_group_request::MemberIdentity;
 use tailwater_wire::messages::leave_group_response::MemberResponse;
 use tailwater_wire::messages::{LeaveGroupRequest, LeaveGroupResponse};
 
-use super::groups::{ask, code_of, foreign, owned, owned_option, shown, shown_option};
+use super::groups::{code_of, foreign, owned, owned_option, shown, shown_option};
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
@@ -39,17 +39,19 @@ pub(crate) async fn handle(
         members: leaving.collect(),
     };
     let response = LeaveGroupResponse::default();
-    Response::LeaveGroup(match ask(shard, group, Request::Leave(leave)).await {
-        Ok(Reply::Left(Ok(members))) => {
-            response.with_members(members.into_iter().map(member).collect())
-        }
-        // Who leaves a group that is not there is told of itself.
-        Ok(Reply::Left(Err(GroupError::UnknownMemberId))) => {
-            response.with_members(members.into_iter().map(unknown).collect())
-        }
-        Ok(Reply::Left(Err(error))) | Err(error) => response.with_error_code(error.code()),
-        Ok(other) => foreign(&other),
-    })
+    Response::LeaveGroup(
+        match shard.broker.ask_group(group, Request::Leave(leave)).await {
+            Ok(Reply::Left(Ok(members))) => {
+                response.with_members(members.into_iter().map(member).collect())
+            }
+            // Who leaves a group that is not there is told of itself.
+            Ok(Reply::Left(Err(GroupError::UnknownMemberId))) => {
+                response.with_members(members.into_iter().map(unknown).collect())
+            }
+            Ok(Reply::Left(Err(error))) | Err(error) => response.with_error_code(error.code()),
+            Ok(other) => foreign(&other),
+        },
+    )
 }
 
 fn unknown(member: MemberIdentity) -> MemberResponse {

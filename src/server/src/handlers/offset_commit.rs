@@ -14,7 +14,7 @@ use tailwater_wire::messages::offset_commit_response::{
 };
 use tailwater_wire::messages::{OffsetCommitRequest, OffsetCommitResponse};
 
-use super::groups::{ask, code_of, foreign, owned, owned_option};
+use super::groups::{code_of, foreign, owned, owned_option};
 use super::offsets_to_commit::OffsetsToCommit;
 use crate::router::RequestContext;
 use crate::shard::Shard;
@@ -74,8 +74,8 @@ pub(crate) async fn handle(
 
 /// Asks the coordinator.
 async fn committed(shard: &Shard, version: i16, commit: CommitOffsets) -> Vec<i16> {
-    let count = commit.offsets.len();
-    let results = match ask(shard, commit.group.clone(), Request::Commit(commit)).await {
+    let (group, count) = (commit.group.clone(), commit.offsets.len());
+    let results = match shard.broker.ask_group(group, Request::Commit(commit)).await {
         Ok(Reply::Committed(results)) => results,
         Ok(other) => foreign(&other),
         Err(error) => vec![Err(error); count],

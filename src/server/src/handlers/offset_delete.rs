@@ -8,7 +8,7 @@ use tailwater_wire::messages::offset_delete_response::{
 };
 use tailwater_wire::messages::{OffsetDeleteRequest, OffsetDeleteResponse};
 
-use super::groups::{ask, code_of, foreign, owned};
+use super::groups::{code_of, foreign, owned};
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
@@ -49,7 +49,11 @@ pub(crate) async fn handle(
             group: group.clone(),
             topics,
         };
-        match ask(shard, group, Request::DeleteOffsets(delete)).await {
+        match shard
+            .broker
+            .ask_group(group, Request::DeleteOffsets(delete))
+            .await
+        {
             Ok(Reply::OffsetsDeleted(results)) => results,
             Ok(other) => foreign(&other),
             Err(error) => Err(error),
