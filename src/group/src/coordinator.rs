@@ -8,12 +8,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_coordinator::{Moment, Record, RecordError, ReplyTo, Topics};
+use tailwater_coordinator::{Machine, Moment, Record, RecordError, ReplyTo, Topics};
 
 use crate::Outcome;
 use crate::config::GroupConfig;
 use crate::groups::Groups;
 use crate::parts::SnapshotCursor;
+use crate::reply::Reply;
 use crate::request::Request;
 use crate::step::Step;
 use crate::timers::Timers;
@@ -27,9 +28,15 @@ pub struct Coordinator {
     parked: BTreeSet<ReplyTo>,
 }
 
-impl Coordinator {
+impl Machine for Coordinator {
+    type Request = Request;
+    type Reply = Reply;
+    type Work = ();
+    type Config = GroupConfig;
+    type Cursor = SnapshotCursor;
+
     /// A machine without groups.
-    pub fn new(config: Arc<GroupConfig>) -> Coordinator {
+    fn new(config: Arc<GroupConfig>) -> Coordinator {
         Coordinator {
             config,
             groups: Groups::default(),
@@ -38,22 +45,28 @@ impl Coordinator {
         }
     }
 
-    /// What the machine may do and hold.
-    pub fn config(&self) -> &Arc<GroupConfig> {
-        &self.config
+    fn batch_and_snapshot_bytes(&self) -> (u64, u64) {
+        (self.config.batch_bytes_max, self.config.snapshot_bytes_min)
+    }
+
+    fn may_write(request: &Request) -> bool {
+        request.may_write()
+    }
+
+    fn is_at_limit(reply: &Reply) -> bool {
+        reply.is_at_limit()
     }
 
     /// What groups and offsets take, about.
-    pub fn bytes(&self) -> u64 {
+    fn bytes(&self) -> u64 {
         self.groups.bytes()
     }
 
-    /// Takes a record of the machine's log, in the order of the log. Records of kinds that are not
-    /// known are skipped, as Kafka does.
-    ///
-    /// # Errors
-    /// If the record is of a known kind and cannot be read. The machine is as it was before.
-    pub fn replay(&mut self, record: &Record) -> Result<(), RecordError> {
+    /// Records of kinds that are not known are skipped, as Kafka does.
+    fn replay(&mut self, record: &Record, transaction: Option<i64>) -> Result<(), RecordError> {
+        if let Some(producer_id) = transaction {
+            return self.groups.replay_pending(record, producer_id);
+        }
         debug_assert_eq!(
             self.timers.len(),
             0,
@@ -62,22 +75,14 @@ impl Coordinator {
         self.groups.replay(record)
     }
 
-    /// As [`Coordinator::replay`], of a record that belongs to an open transaction of that producer.
-    ///
-    /// # Errors
-    /// As there.
-    pub fn replay_pending(&mut self, record: &Record, producer_id: i64) -> Result<(), RecordError> {
-        self.groups.replay_pending(record, producer_id)
-    }
-
     /// Takes the end of a producer's transaction: the offsets that it has committed count, or not.
-    pub fn replay_end(&mut self, producer_id: i64, commits: bool) {
+    fn replay_end(&mut self, producer_id: i64, commits: bool) {
         self.groups.end_transaction(producer_id, commits);
     }
 
     /// Begins the sessions of some groups, after all records have been replayed. Says whether there
     /// are more: a machine of many is made ready in steps.
-    pub fn begin_sessions(&mut self, moment: &Moment, topics: &dyn Topics) -> bool {
+    fn prepare(&mut self, moment: &Moment, topics: &dyn Topics) -> bool {
         let mut has_more = false;
         let outcome = self.step(moment, topics, |groups, step| {
             has_more = groups.begin_sessions(step);
@@ -91,13 +96,13 @@ impl Coordinator {
 
     /// Starts to serve, after all records have been replayed: sessions begin anew, those that have
     /// not begun yet.
-    pub fn loaded(&mut self, moment: &Moment, topics: &dyn Topics) -> Outcome {
+    fn loaded(&mut self, moment: &Moment, topics: &dyn Topics) -> Outcome {
         self.step(moment, topics, Groups::loaded)
     }
 
     /// Handles a request. The reply is in this outcome or in a later one; there is always one,
     /// unless the asker is [cancelled](Coordinator::cancel).
-    pub fn handle(
+    fn handle(
         &mut self,
         moment: &Moment,
         topics: &dyn Topics,
@@ -110,12 +115,12 @@ impl Coordinator {
     }
 
     /// Forgets an asker that has gone: it gets no reply. Its member stays until its session ends.
-    pub fn cancel(&mut self, to: ReplyTo) {
+    fn cancel(&mut self, to: ReplyTo) {
         self.parked.remove(&to);
     }
 
     /// Does what is due.
-    pub fn tick(&mut self, moment: &Moment, topics: &dyn Topics) -> Outcome {
+    fn tick(&mut self, moment: &Moment, topics: &dyn Topics) -> Outcome {
         self.step(moment, topics, |groups, step| {
             // What is set on the way and is due at once waits for the next tick.
             let newest = step.timers.newest();
@@ -126,19 +131,14 @@ impl Coordinator {
     }
 
     /// When [`Coordinator::tick`] is to be called next.
-    pub fn next_deadline(&self) -> Option<Duration> {
+    fn next_deadline(&self) -> Option<Duration> {
         self.timers.next()
     }
 
     /// Takes notice that topics were deleted: their offsets are removed, and none of them is shown
     /// any more.
-    pub fn topics_deleted(&mut self, moment: &Moment, topics: &dyn Topics) -> Outcome {
+    fn topics_deleted(&mut self, moment: &Moment, topics: &dyn Topics) -> Outcome {
         self.step(moment, topics, Groups::topics_deleted)
-    }
-
-    /// Records that rebuild the machine: the newest of each key.
-    pub fn snapshot(&self) -> Vec<Record> {
-        self.groups.snapshot_after(None, usize::MAX).0
     }
 
     /// Some of the records that rebuild the machine: those behind `after`, until they have `bytes`
@@ -146,7 +146,7 @@ impl Coordinator {
     ///
     /// Steps may be made between two calls. Whoever replays what all calls gave, and then every
     /// record since the first one, has the machine that all records make.
-    pub fn snapshot_after(
+    fn snapshot_after(
         &self,
         after: Option<&SnapshotCursor>,
         bytes: usize,
@@ -155,7 +155,7 @@ impl Coordinator {
     }
 
     /// Panics if the machine contradicts itself.
-    pub fn check_invariants(&self) {
+    fn check_invariants(&self) {
         let (timers, waiting) = self.groups.check_invariants();
         assert_eq!(
             timers.len(),
@@ -167,6 +167,13 @@ impl Coordinator {
         }
         let waiting: BTreeSet<ReplyTo> = waiting.into_iter().collect();
         assert!(self.parked.is_subset(&waiting), "who waits in vain");
+    }
+}
+
+impl Coordinator {
+    /// Records that rebuild the machine: the newest of each key.
+    pub fn snapshot(&self) -> Vec<Record> {
+        self.groups.snapshot_after(None, usize::MAX).0
     }
 
     fn step(
@@ -210,10 +217,10 @@ mod tests {
         }
         let mut machine = Coordinator::new(config);
         for record in &log {
-            machine.replay(record).unwrap();
+            machine.replay(record, None).unwrap();
         }
         let moment = rig.moment();
-        let steps = (0..).take_while(|_| machine.begin_sessions(&moment, &rig.topics));
+        let steps = (0..).take_while(|_| machine.prepare(&moment, &rig.topics));
         assert_eq!(steps.count(), 2);
         machine.loaded(&moment, &rig.topics);
         machine.check_invariants();

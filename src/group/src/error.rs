@@ -1,5 +1,6 @@
 //! What a coordinator refuses, with Kafka's codes.
 
+use tailwater_coordinator::Trouble;
 use thiserror::Error;
 
 use crate::request::CommitOffsets;
@@ -120,6 +121,17 @@ pub enum GroupError {
     /// The group is of another kind than the request is for.
     #[error("{0}")]
     WrongProtocol(String),
+}
+
+impl From<Trouble> for GroupError {
+    fn from(trouble: Trouble) -> Self {
+        match trouble {
+            Trouble::Loading => GroupError::CoordinatorLoadInProgress,
+            Trouble::NotAvailable => GroupError::CoordinatorNotAvailable,
+            Trouble::NotCoordinator => GroupError::NotCoordinator,
+            Trouble::TooLarge => GroupError::RecordsTooLarge,
+        }
+    }
 }
 
 impl GroupError {

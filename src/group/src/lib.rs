@@ -20,7 +20,7 @@ mod crossing;
 mod error;
 mod group;
 mod groups;
-mod machine;
+
 mod memory;
 #[cfg(test)]
 mod model;

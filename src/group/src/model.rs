@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tailwater_coordinator::ReplyTo;
+use tailwater_coordinator::{Machine, ReplyTo};
 
 use crate::testing::{Rig, heartbeat, join, leave, simple_commit, sync, to_commit};
 use crate::{CommitOffsets, GroupConfig, GroupError, JoinGroup, Reply, Request, SyncGroup};

@@ -104,8 +104,8 @@ mod tests {
     use crate::testing::{Rig, simple_commit, to_commit};
     use crate::{Coordinator, GroupConfig};
     use std::sync::Arc;
-    use tailwater_coordinator::Record;
     use tailwater_coordinator::TopicInfo;
+    use tailwater_coordinator::{Machine, Record};
     use uuid::Uuid;
 
     #[test]
@@ -138,7 +138,7 @@ mod tests {
         assert_eq!(records, rig.machine.snapshot());
         let mut machine = Coordinator::new(Arc::new(GroupConfig::default()));
         for record in &records {
-            machine.replay(record).unwrap();
+            machine.replay(record, None).unwrap();
         }
         assert_eq!(machine.snapshot(), records);
     }

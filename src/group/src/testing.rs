@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tailwater_coordinator::{Moment, Record, ReplyTo, Room, TopicInfo, Topics};
+use tailwater_coordinator::{Machine, Moment, Record, ReplyTo, Room, TopicInfo, Topics};
 use uuid::Uuid;
 
 use crate::{
@@ -162,7 +162,7 @@ impl Rig {
         self.snapshot.from = self.log.len();
         let mut machine = Coordinator::new(self.config.clone());
         for record in whole.records.iter().chain(&self.log[whole.from..]) {
-            machine.replay(record).unwrap();
+            machine.replay(record, None).unwrap();
         }
         machine.check_invariants();
         assert_eq!(machine.snapshot(), self.machine.snapshot());
@@ -172,7 +172,7 @@ impl Rig {
     pub(crate) fn rebuilt(&self, records: usize) -> Coordinator {
         let mut machine = Coordinator::new(self.config.clone());
         for record in &self.log[..records] {
-            machine.replay(record).unwrap();
+            machine.replay(record, None).unwrap();
         }
         machine
     }
@@ -186,7 +186,7 @@ impl Rig {
         let mut machine = Coordinator::new(self.config.clone());
         for (at, record) in self.log.iter().enumerate() {
             if newest[&record.key] == at && record.value.is_some() {
-                machine.replay(record).unwrap();
+                machine.replay(record, None).unwrap();
             }
         }
         machine

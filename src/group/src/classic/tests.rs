@@ -1,7 +1,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tailwater_coordinator::ReplyTo;
+use tailwater_coordinator::{Machine, ReplyTo};
 
 use crate::testing::{Rig, heartbeat, join, leave, old_join, static_join, subscription, sync};
 use crate::{GroupConfig, GroupError, JoinGroup, Reply, Request, SyncGroup};
@@ -491,7 +491,7 @@ fn a_group_larger_than_now_allowed_rebalances_when_it_is_loaded() {
     });
     let mut machine = crate::Coordinator::new(small);
     for record in &rig.log {
-        machine.replay(record).unwrap();
+        machine.replay(record, None).unwrap();
     }
     let moment = rig.moment();
     machine.loaded(&moment, &rig.topics);

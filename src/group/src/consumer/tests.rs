@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tailwater_coordinator::{ReplyTo, TopicInfo, Topics};
+use tailwater_coordinator::{Machine, ReplyTo, TopicInfo, Topics};
 use uuid::Uuid;
 
 use super::embedded::{EmbeddedAssignment, NamedPartitions, Subscription};

@@ -1,7 +1,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_coordinator::{ReplyTo, TopicInfo};
+use tailwater_coordinator::{Machine, ReplyTo, TopicInfo};
 use uuid::Uuid;
 
 use crate::testing::{Rig, leave, old_join, simple_commit, subscription, to_commit};

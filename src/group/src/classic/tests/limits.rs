@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tailwater_coordinator::Machine;
 
 use crate::testing::{Rig, join, leave, old_join, simple_commit, subscription, sync, to_commit};
 use crate::{GroupConfig, GroupError, JoinGroup, Reply, Request};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tailwater_coordinator::TopicInfo;
+use tailwater_coordinator::{Machine, TopicInfo};
 use uuid::Uuid;
 
 use crate::testing::{Rig, join};
