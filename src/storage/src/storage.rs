@@ -20,14 +20,12 @@ use crate::config::{LogConfig, StorageConfig};
 use crate::disk_room::DiskRoom;
 use crate::error::StorageError;
 use crate::ids::{Generation, TopicPartition};
-use crate::log::{Found, Log, Run, SegmentRecord};
-use crate::recovery::{OldFileInfo, SeedLog, ShardSeed};
-use crate::segment::Segment;
+use crate::log::{Log, SeedLog};
+use crate::recovery::{OldFileInfo, ShardSeed};
 use crate::segment::cache::ReadCache;
 use crate::steps::Step;
 use crate::wal::file::WalFile;
 use crate::wal::ring::HURRY_FROM_PERCENT;
-use crate::wal::tenant::WalPosition;
 use crate::wal::{CommitTimes, Reached, Ticket, Wal};
 use crate::write_behind::{Past, WRITERS};
 
@@ -65,7 +63,7 @@ impl Shared {
     /// Takes over what a start has found of its logs, and the old WAL files that hold parts of them.
     fn take_logs(self: &Rc<Self>, logs: Vec<(TopicPartition, SeedLog)>, old: &[Rc<WalFile>]) {
         for (tp, log) in logs {
-            let log = Log::new(tp, Rc::downgrade(self), found(log, old));
+            let log = Log::new(tp, Rc::downgrade(self), log, old);
             log.mark_changed();
             if log.log_start() > 0 {
                 self.trim_wanted.borrow_mut().insert(tp);
@@ -250,7 +248,7 @@ impl Storage {
             .logs
             .borrow_mut()
             .entry(tp)
-            .or_insert_with(|| Log::new(tp, weak, Found::default()))
+            .or_insert_with(|| Log::new(tp, weak, SeedLog::default(), &[]))
             .clone();
         log.open(config, leader_epoch);
         Ok(log)
@@ -471,50 +469,6 @@ impl std::fmt::Debug for Storage {
             .field("behind", &self.shared.behind.borrow().len())
             .finish()
     }
-}
-
-/// A recovered log with its runs' places in files of the past.
-fn found(seed: SeedLog, old: &[Rc<WalFile>]) -> Found {
-    let runs = seed.runs.into_iter().map(|run| Run {
-        span: run.span,
-        len: run.len,
-        place: WalPosition {
-            file: Rc::clone(&old[run.file]),
-            position: run.position,
-        },
-        lsn: u64::MAX,
-        mem: None,
-        in_segment: false,
-    });
-    Found {
-        log_start: seed.log_start,
-        end: seed.end,
-        segments: seed.segments.iter().map(segment).collect(),
-        runs: runs.collect(),
-        epochs: seed.epochs,
-        producers: seed.producers,
-        aborted: seed.aborted,
-        damage: seed.damage,
-        cleaned_upto: seed.cleaned_upto,
-        has_gaps: seed.has_gaps,
-        gaps_upto: seed.gaps_upto,
-        timeline: seed.timeline,
-    }
-}
-
-fn segment(record: &SegmentRecord) -> Segment {
-    let mut segment = Segment::new(record.base, record.timeline, record.created_ms);
-    segment.stable_end = record.stable_end;
-    segment.version = record.version;
-    segment.len = record.len;
-    segment.max_timestamp = record.max_timestamp;
-    segment.modified_ms = record.modified_ms.unwrap_or(record.created_ms);
-    segment.closed = record.closed;
-    segment.durable_len = record.durable_len;
-    if segment.is_complete() {
-        segment.index = None;
-    }
-    segment
 }
 
 /// Free space of the data directory's file system and of the WAL's, the smaller.

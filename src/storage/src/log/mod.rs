@@ -18,6 +18,7 @@ mod epochs;
 mod read;
 mod record;
 mod retention;
+mod seed;
 mod tail;
 mod tenant;
 mod timestamps;
@@ -36,6 +37,7 @@ pub(crate) use self::behind::WriteBehind;
 pub(crate) use self::compact::{CleanSource, Doomed};
 pub(crate) use self::epochs::Epochs;
 pub(crate) use self::record::{PartitionRecord, SegmentRecord};
+pub(crate) use self::seed::{SeedLog, SeedRun};
 pub(crate) use self::tail::Tail;
 pub use self::types::{Appended, BatchSummary, Read, RecoveredProducers, Sync, TimestampHit};
 use crate::config::LogConfig;
@@ -45,6 +47,7 @@ use crate::offsets::{AppendedEnd, DurableEnd, WrittenEnd};
 use crate::segment::Segment;
 use crate::storage::Shared;
 use crate::wal::Ticket;
+use crate::wal::file::WalFile;
 use crate::wal::gather::{Item, Mark};
 pub(crate) use crate::wal::tenant::Run;
 use crate::wal::tenant::Tenant;
@@ -117,34 +120,24 @@ struct Producers {
     stable_end: Option<Rc<dyn Fn() -> i64>>,
 }
 
-/// What recovery found of a log.
-#[derive(Debug, Default)]
-pub(crate) struct Found {
-    pub(crate) log_start: i64,
-    pub(crate) end: i64,
-    pub(crate) segments: VecDeque<Segment>,
-    pub(crate) runs: Vec<Run>,
-    pub(crate) epochs: Epochs,
-    pub(crate) producers: RecoveredProducers,
-    pub(crate) aborted: Aborted,
-    pub(crate) damage: Option<Corrupt>,
-    pub(crate) cleaned_upto: i64,
-    pub(crate) has_gaps: bool,
-    pub(crate) gaps_upto: i64,
-    pub(crate) timeline: Timeline,
-}
-
 impl Log {
-    pub(crate) fn new(tp: TopicPartition, shared: Weak<Shared>, found: Found) -> Self {
+    /// The log that recovery has `found`, whose runs lie in the `old` WAL files.
+    pub(crate) fn new(
+        tp: TopicPartition,
+        shared: Weak<Shared>,
+        found: SeedLog,
+        old: &[Rc<WalFile>],
+    ) -> Self {
         let mut tail = Tail::default();
         let mut outstanding = 0;
         for run in found.runs {
+            let run = run.among(old);
             outstanding += u64::from(run.len);
             run.place.file.note(tp);
             tail.push(run);
         }
         let state = Contents {
-            segments: found.segments,
+            segments: found.segments.iter().map(SegmentRecord::segment).collect(),
             tail,
             epochs: found.epochs,
             tickets: VecDeque::new(),

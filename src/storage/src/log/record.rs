@@ -7,7 +7,7 @@ use super::{Aborted, AbortedTransaction, BatchSummary, Log, RecoveredProducers};
 use crate::error::Corrupt;
 use crate::fields::{Reader, Writer};
 use crate::ids::{Timeline, TopicPartition};
-use crate::segment::SegmentName;
+use crate::segment::{Segment, SegmentName};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SegmentRecord {
@@ -52,6 +52,22 @@ impl SegmentRecord {
         if self.max_timestamp < 0 {
             self.modified_ms = self.modified_ms.or(Some(now_ms));
         }
+    }
+
+    /// The segment that this tells of.
+    pub(super) fn segment(&self) -> Segment {
+        let mut segment = Segment::new(self.base, self.timeline, self.created_ms);
+        segment.stable_end = self.stable_end;
+        segment.version = self.version;
+        segment.len = self.len;
+        segment.max_timestamp = self.max_timestamp;
+        segment.modified_ms = self.modified_ms.unwrap_or(self.created_ms);
+        segment.closed = self.closed;
+        segment.durable_len = self.durable_len;
+        if segment.is_complete() {
+            segment.index = None;
+        }
+        segment
     }
 
     pub(crate) fn name(&self) -> SegmentName {

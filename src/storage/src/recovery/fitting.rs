@@ -1,7 +1,6 @@
 //! How the runs that a WAL still has fit the segments that a log's record tells of.
 
-use super::replay::{SeedLog, SeedRun};
-use crate::log::SegmentRecord;
+use crate::log::{SeedLog, SeedRun, SegmentRecord};
 
 /// Whether the last segment ends where the records do: a checkpoint that says otherwise was not
 /// ours, whatever its checksum.

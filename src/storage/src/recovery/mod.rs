@@ -33,13 +33,13 @@ use uuid::Uuid;
 
 pub(crate) use self::inspect::{KnownTopics, inspect};
 use self::past::Read;
-pub(crate) use self::replay::SeedLog;
 use self::replay::{Partition, Replay};
 pub use self::seeds::ShardSeed;
 pub(crate) use self::seeds::{Handoff, OldFileInfo};
 use crate::config::StorageConfig;
 use crate::error::{Corrupt, StorageError};
 use crate::ids::{Generation, TopicPartition, owner};
+use crate::log::SeedLog;
 use crate::root::{LOCK_NAME, Root};
 use crate::wal::StreamStart;
 use crate::wal::staging::StagingPlace;

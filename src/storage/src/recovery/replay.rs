@@ -16,43 +16,10 @@ use super::fitting::{extend_segments, fits_segments, length_fits};
 use super::scan::{LostRange, Sink};
 use crate::error::{Corrupt, StorageError};
 use crate::ids::{Timeline, TopicPartition};
-use crate::log::{
-    Aborted, BatchSummary, Epochs, PartitionRecord, RecoveredProducers, SegmentRecord,
-};
+use crate::log::{BatchSummary, Epochs, PartitionRecord, SeedLog, SeedRun};
 use crate::wal::format::{EntryHeader, EntryKind};
 use crate::wal::gather::Span;
 use crate::wal::witness::{Row, Testimony};
-
-/// A run in a WAL file of the past.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct SeedRun {
-    pub(crate) span: Span,
-    pub(crate) len: u32,
-    /// Which of the files of the past, and where in it.
-    pub(crate) file: usize,
-    pub(crate) position: u64,
-}
-
-/// A log as it was. May be sent to its shard.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct SeedLog {
-    pub(crate) log_start: i64,
-    pub(crate) end: i64,
-    pub(crate) segments: Vec<SegmentRecord>,
-    pub(crate) runs: Vec<SeedRun>,
-    pub(crate) epochs: Epochs,
-    pub(crate) producers: RecoveredProducers,
-    pub(crate) aborted: Aborted,
-    pub(crate) damage: Option<Corrupt>,
-    /// Compaction has seen every record below.
-    pub(crate) cleaned_upto: i64,
-    /// Compaction has taken something away.
-    pub(crate) has_gaps: bool,
-    pub(crate) gaps_upto: i64,
-    pub(crate) timeline: Timeline,
-    /// Damage to copies of what the log has elsewhere.
-    pub(crate) noticed: Vec<Corrupt>,
-}
 
 /// What is known of one partition.
 #[derive(Default)]

@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use tailwater_shards::Shutdown;
 use uuid::Uuid;
 
-use super::replay::SeedLog;
 use crate::checkpoint::format::Seal;
 use crate::ids::{Generation, TopicPartition};
+use crate::log::SeedLog;
 use crate::root::Root;
 use crate::wal::StreamStart;
 use crate::wal::file::WalName;
