@@ -90,24 +90,25 @@ impl Lag {
 
 /// The partitions of an assignment, as members of the classic protocol have it.
 pub(crate) fn assigned(bytes: &Bytes) -> Vec<(Arc<str>, i32)> {
-    let mut bytes = bytes.clone();
-    if bytes.remaining() < 2 {
-        return Vec::new();
-    }
-    let version = bytes.get_i16().clamp(0, 3);
-    let Ok(assignment) = ConsumerProtocolAssignment::decode(&mut bytes, version) else {
-        return Vec::new();
-    };
+    let assignment: ConsumerProtocolAssignment = unversioned(bytes);
     let topics = assignment.assigned_partitions.into_iter();
     topics
-        .flat_map(|topic| {
-            let name: Arc<str> = Arc::from(&*topic.topic.0);
-            topic
-                .partitions
-                .into_iter()
-                .map(move |index| (Arc::clone(&name), index))
-        })
+        .flat_map(|topic| partitions_of(&topic.topic, topic.partitions))
         .collect()
+}
+
+/// What members tell each other, which has its version before it; empty if it cannot be read.
+pub(crate) fn unversioned<M: Decodable + Default>(bytes: &Bytes) -> M {
+    let mut bytes = bytes.clone();
+    let Ok(version) = bytes.try_get_i16() else {
+        return M::default();
+    };
+    M::decode(&mut bytes, version.clamp(0, 3)).unwrap_or_default()
+}
+
+fn partitions_of(topic: &str, indexes: Vec<i32>) -> Vec<(Arc<str>, i32)> {
+    let name: Arc<str> = Arc::from(topic);
+    indexes.iter().map(|at| (Arc::clone(&name), *at)).collect()
 }
 
 impl<R: Runtime> Client<R> {
@@ -167,13 +168,7 @@ impl<R: Runtime> Client<R> {
         })?;
         let members = found.members.into_iter().map(|member| {
             let topics = member.assignment.topic_partitions.into_iter();
-            let assigned = topics.flat_map(|topic| {
-                let name: Arc<str> = Arc::from(&*topic.topic_name.0);
-                topic
-                    .partitions
-                    .into_iter()
-                    .map(move |index| (Arc::clone(&name), index))
-            });
+            let assigned = topics.flat_map(|of| partitions_of(&of.topic_name, of.partitions));
             GroupMember {
                 id: member.member_id.to_string(),
                 client_id: member.client_id.to_string(),
@@ -319,14 +314,9 @@ impl<R: Runtime> Client<R> {
                 .with_topics(topics.clone())
         };
         let answer = self.ask_coordinator(group, 7, request).await?;
-        let partitions = answer.topics.iter().flat_map(|topic| &topic.partitions);
-        partitions
-            .map(|partition| partition.error_code)
-            .try_for_each(|code| {
-                Error::check(code, None, || {
-                    format!("committing offsets of group {group}")
-                })
-            })
+        let what = || format!("committing offsets of group {group}");
+        let mut partitions = answer.topics.iter().flat_map(|topic| &topic.partitions);
+        partitions.try_for_each(|partition| Error::check(partition.error_code, None, what))
     }
 
     /// Deletes a group without members, with what it has committed.
@@ -338,10 +328,9 @@ impl<R: Runtime> Client<R> {
             let names = vec![GroupId(text(group))];
             let request = |_| DeleteGroupsRequest::default().with_groups_names(names.clone());
             let answer = client.ask_coordinator(group, 2, request).await?;
-            let codes = answer.results.iter().map(|gone| gone.error_code);
-            codes
-                .into_iter()
-                .try_for_each(|code| Error::check(code, None, || format!("deleting group {group}")))
+            let what = || format!("deleting group {group}");
+            let mut results = answer.results.iter();
+            results.try_for_each(|gone| Error::check(gone.error_code, None, what))
         })
         .await
     }

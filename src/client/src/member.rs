@@ -20,11 +20,11 @@ use kafka_protocol::messages::sync_group_request::SyncGroupRequestAssignment;
 use kafka_protocol::messages::{
     GroupId, HeartbeatRequest, JoinGroupRequest, LeaveGroupRequest, SyncGroupRequest,
 };
-use kafka_protocol::protocol::{Decodable, Encodable, StrBytes};
+use kafka_protocol::protocol::{Encodable, StrBytes};
 
 use crate::client::{text, topic_name};
 use crate::consumer::{Consumer, Fetched, Start};
-use crate::groups::{Committed, assigned};
+use crate::groups::{Committed, assigned, unversioned};
 use crate::{Client, Error, Runtime};
 
 /// After so long without a word a member is taken for gone.
@@ -321,8 +321,9 @@ impl<R: Runtime> Member<R> {
     ) -> Result<Vec<SyncGroupRequestAssignment>, Error> {
         let mut wanted: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
         for member in members {
-            for topic in subscribed(&member.metadata) {
-                let of_topic = wanted.entry(topic).or_default();
+            let subscription: ConsumerProtocolSubscription = unversioned(&member.metadata);
+            for topic in subscription.topics {
+                let of_topic = wanted.entry(topic.to_string()).or_default();
                 of_topic.insert(&member.member_id);
             }
         }
@@ -381,19 +382,6 @@ fn versioned(message: &impl Encodable) -> Bytes {
     let encoded = message.encode(&mut bytes, 0);
     encoded.expect("version 0 carries topics and partitions");
     bytes.freeze()
-}
-
-fn subscribed(metadata: &Bytes) -> Vec<String> {
-    use bytes::Buf;
-    let mut bytes = metadata.clone();
-    if bytes.remaining() < 2 {
-        return Vec::new();
-    }
-    let version = bytes.get_i16().clamp(0, 3);
-    let subscription = ConsumerProtocolSubscription::decode(&mut bytes, version);
-    let topics = subscription.map(|subscription| subscription.topics);
-    let topics = topics.unwrap_or_default();
-    topics.iter().map(|topic| topic.to_string()).collect()
 }
 
 #[cfg(test)]
