@@ -62,7 +62,8 @@ pub(crate) fn text(text: &str) -> StrBytes {
     StrBytes::from_string(text.to_owned())
 }
 
-pub(crate) fn topic_name(name: &str) -> TopicName {
+/// A topic's name as requests have it.
+pub fn topic_name(name: &str) -> TopicName {
     TopicName(text(name))
 }
 

@@ -39,7 +39,7 @@ pub use access::QuotaEntity;
 pub use address::{Address, PORT};
 pub use admin::{ConfigChange, ConfigEntry, Configs, NewTopic};
 pub use by_hand::Frame;
-pub use client::{Client, When};
+pub use client::{Client, When, topic_name};
 pub use cluster::{Broker, Cluster, Partition, Topic};
 pub use config::Config;
 pub use connection::{Connection, frame_of};

@@ -46,14 +46,9 @@ impl ShadowConfig {
         let client = match kept.take() {
             Some(client) => client,
             None => {
-                Client::connect(
-                    OnShard,
-                    Config {
-                        timeout: TRY_MAX,
-                        ..self.source.clone()
-                    },
-                )
-                .await?
+                let mut config = self.source.clone();
+                config.timeout = TRY_MAX;
+                Client::connect(OnShard, config).await?
             }
         };
         Ok(kept.insert(client))

@@ -55,19 +55,13 @@ impl Shadow {
 
     /// Begins the current shard's part, once every shard has its broker. Drop the tasks only when the shard stops.
     pub fn start(self: &Arc<Self>, broker: &Broker) -> Vec<Task<()>> {
-        let mut tasks = vec![spawn(
-            "shadow",
-            shard::run(Arc::clone(self), broker.clone()),
-        )];
+        let follow = shard::run(Arc::clone(self), broker.clone());
+        let mut tasks = vec![spawn("shadow", follow)];
         if tailwater_shards::shard() == ShardId(0) {
-            tasks.push(spawn(
-                "shadow-survey",
-                survey::run(Arc::clone(self), broker.clone()),
-            ));
-            tasks.push(spawn(
-                "shadow-offsets",
-                offsets::run(Arc::clone(self), broker.clone()),
-            ));
+            let survey = survey::run(Arc::clone(self), broker.clone());
+            tasks.push(spawn("shadow-survey", survey));
+            let offsets = offsets::run(Arc::clone(self), broker.clone());
+            tasks.push(spawn("shadow-offsets", offsets));
         }
         tasks
     }

@@ -181,12 +181,8 @@ impl Offsets {
                     _ => (self.high_watermarks(topic).await, false),
                 };
             for (index, end) in (0..).zip(ends) {
-                all.extend(end.map(|end| {
-                    (
-                        (Arc::clone(&topic.name), index),
-                        Copied { end, is_promoted },
-                    )
-                }));
+                let Some(end) = end else { continue };
+                all.insert((topic.name.clone(), index), Copied { end, is_promoted });
             }
         }
         all
@@ -240,28 +236,16 @@ impl Offsets {
                 there: commit.offset,
                 clamped: commit.offset.min(end),
             };
-            let before = self
-                .seen
-                .get(group)
-                .and_then(|before| before.get(&partition));
-            if seen.is_due(
-                before.copied(),
-                here.get(&partition).copied(),
-                copied,
-                had_members,
-            ) {
+            let before = self.seen.get(group).and_then(|all| all.get(&partition));
+            let committed = here.get(&partition).copied();
+            if seen.is_due(before.copied(), committed, copied, had_members) {
+                // A client waits for the epoch that it finds with its offset.
+                let has_epoch = seen.there <= end && self.knows(&partition, commit.leader_epoch);
                 due.push(OffsetToCommit {
                     topic: TopicRef::Name(Arc::clone(&partition.0)),
                     partition: partition.1,
                     offset: seen.clamped,
-                    // A client waits for the epoch that it finds with its offset.
-                    leader_epoch: if seen.there <= end
-                        && self.knows(&partition, commit.leader_epoch)
-                    {
-                        commit.leader_epoch
-                    } else {
-                        -1
-                    },
+                    leader_epoch: if has_epoch { commit.leader_epoch } else { -1 },
                     metadata: commit.metadata,
                 });
             }
@@ -273,10 +257,8 @@ impl Offsets {
             Err(error) => return Err(failed(error)),
         }
         // A partition may be missing from one pass, as while it is truncated.
-        let (seen, image) = (
-            self.seen.entry(group.to_owned()).or_default(),
-            self.broker.image(),
-        );
+        let seen = self.seen.entry(group.to_owned()).or_default();
+        let image = self.broker.image();
         seen.retain(|(topic, _), _| image.topic(topic).is_some());
         seen.extend(all);
         Ok(())

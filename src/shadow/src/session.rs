@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
+use tailwater_client::kafka_protocol::messages::FetchRequest;
 use tailwater_client::kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
-use tailwater_client::kafka_protocol::messages::{FetchRequest, TopicName};
-use tailwater_client::kafka_protocol::protocol::StrBytes;
+use tailwater_client::topic_name;
 use tailwater_shards::planted::{self, Planted};
 use tailwater_storage::TopicPartition;
 
@@ -30,10 +30,6 @@ pub(crate) struct Session {
     told: Vec<(TopicPartition, Position)>,
     /// Counts full requests: each begins with another partition, as the first ones get the most.
     turn: usize,
-}
-
-pub(crate) fn topic_name(name: &str) -> TopicName {
-    TopicName(StrBytes::from_string(name.to_owned()))
 }
 
 impl Session {

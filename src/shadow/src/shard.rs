@@ -81,15 +81,8 @@ impl ShardShadow {
                 followers
                     .entry(tp)
                     .or_insert_with(|| Rc::new(Follower::new(replica, topic)));
-                leaders.extend(partition.leader.map(|node| {
-                    (
-                        tp,
-                        Leader {
-                            node,
-                            epoch: partition.leader_epoch,
-                        },
-                    )
-                }));
+                let epoch = partition.leader_epoch;
+                leaders.extend(partition.leader.map(|node| (tp, Leader { node, epoch })));
             }
         }
         let mut led_by = self.led_by.borrow_mut();

@@ -232,14 +232,13 @@ impl Survey<'_> {
                 .collect(),
             phase: Phase::Following,
         };
-        Ok(self
-            .broker
-            .follow(SourceTopic {
-                name: Arc::clone(&topic.name),
-                origin,
-                overrides,
-            })
-            .await?)
+        let name = Arc::clone(&topic.name);
+        let source = SourceTopic {
+            name,
+            origin,
+            overrides,
+        };
+        Ok(self.broker.follow(source).await?)
     }
 
     /// What the copy gets of the source's configurations, and a note of what it cannot get.

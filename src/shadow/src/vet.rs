@@ -34,13 +34,8 @@ pub(crate) fn placed(records: &[u8], mut expected: Expected) -> (Vec<BatchRange>
                 return (passed, Some(Problem::OldFormat { offset, magic }));
             }
             Err(error) => {
-                return (
-                    passed,
-                    Some(Problem::Damaged {
-                        offset,
-                        what: error.to_string(),
-                    }),
-                );
+                let what = error.to_string();
+                return (passed, Some(Problem::Damaged { offset, what }));
             }
         };
         let header = batch.header;

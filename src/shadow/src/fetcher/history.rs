@@ -12,12 +12,11 @@ use tailwater_client::kafka_protocol::messages::offset_for_leader_epoch_request:
 use tailwater_client::kafka_protocol::messages::{
     BrokerId, ListOffsetsRequest, OffsetForLeaderEpochRequest,
 };
-use tailwater_client::{Connection, Error};
+use tailwater_client::{Connection, Error, topic_name};
 use tailwater_shards::Stream;
 
 use crate::follower::Ask;
 use crate::problem::Problem;
-use crate::session::topic_name;
 
 /// ListOffsets' timestamps for the two ends, and the version from which it checks the leader's epoch.
 const LATEST: i64 = -1;
@@ -86,24 +85,14 @@ pub(super) async fn compare(connection: &mut Connection<Stream>, ask: &Ask) -> A
         .with_replica_id(BrokerId(-1))
         .with_topics(vec![topic]);
     let response = connection.call(EPOCH_ENDS_FROM, &request).await?;
-    Ok(
-        match response
-            .topics
-            .iter()
-            .flat_map(|topic| &topic.partitions)
-            .next()
-        {
-            Some(end) if end.error_code != error_code::NONE => {
-                Err(Problem::of_code(end.error_code))
-            }
-            Some(end) if end.end_offset >= 0 => {
-                let parts =
-                    end.leader_epoch < position.last_epoch || end.end_offset < position.offset;
-                Ok(parts.then(|| follower.way_back(end.leader_epoch, end.end_offset)))
-            }
-            _ => Err(Problem::OtherHistory(position.offset)),
-        },
-    )
+    let mut ends = response.topics.iter().flat_map(|topic| &topic.partitions);
+    let Some(end) = ends.next() else {
+        return Ok(Err(Problem::OtherHistory(position.offset)));
+    };
+    Ok(told(ask, end.error_code, end.end_offset).map(|offset| {
+        let parts = end.leader_epoch < position.last_epoch || offset < position.offset;
+        parts.then(|| follower.way_back(end.leader_epoch, offset))
+    }))
 }
 
 /// Gives up records, and tells operators if there were any.
@@ -145,18 +134,18 @@ async fn list_offset(connection: &mut Connection<Stream>, ask: &Ask, timestamp: 
         .with_replica_id(BrokerId(-1))
         .with_topics(vec![topic]);
     let response = connection.call(version, &request).await?;
-    Ok(
-        match response
-            .topics
-            .iter()
-            .flat_map(|topic| &topic.partitions)
-            .next()
-        {
-            Some(found) if found.error_code != error_code::NONE => {
-                Err(Problem::of_code(found.error_code))
-            }
-            Some(found) if found.offset >= 0 => Ok(found.offset),
-            _ => Err(Problem::OtherHistory(ask.position.offset)),
-        },
-    )
+    let mut all = response.topics.iter().flat_map(|topic| &topic.partitions);
+    Ok(match all.next() {
+        Some(found) => told(ask, found.error_code, found.offset),
+        None => Err(Problem::OtherHistory(ask.position.offset)),
+    })
+}
+
+/// The offset that the source has answered with, if it has told one.
+fn told(ask: &Ask, code: i16, offset: i64) -> Result<i64, Problem> {
+    match code {
+        error_code::NONE if offset >= 0 => Ok(offset),
+        error_code::NONE => Err(Problem::OtherHistory(ask.position.offset)),
+        code => Err(Problem::of_code(code)),
+    }
 }

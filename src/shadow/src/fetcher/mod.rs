@@ -205,15 +205,8 @@ impl Fetcher {
         mut deliveries: Vec<Delivery<'_>>,
         asked_at: Instant,
     ) -> Result<(), Problem> {
-        self.shard
-            .broker
-            .raise_epochs(
-                deliveries
-                    .iter()
-                    .filter_map(Delivery::later_epoch)
-                    .collect(),
-            )
-            .await?;
+        let epochs = deliveries.iter().filter_map(Delivery::later_epoch);
+        self.shard.broker.raise_epochs(epochs.collect()).await?;
         let mut spent = 0;
         for delivery in &mut deliveries {
             if let Err(problem) = delivery.append(&mut spent).await {
@@ -263,12 +256,10 @@ fn answers_to<'a>(
 ) -> Vec<Option<&'a PartitionData>> {
     let mut found = BTreeMap::new();
     for topic in &response.responses {
-        found.extend(topic.partitions.iter().map(|answer| {
-            (
-                (topic.topic_id, topic.topic.as_str(), answer.partition_index),
-                answer,
-            )
-        }));
+        let (id, name) = (topic.topic_id, topic.topic.as_str());
+        for answer in &topic.partitions {
+            found.insert((id, name, answer.partition_index), answer);
+        }
     }
     let answer = |Ask { follower, .. }: &Ask| {
         let (id, name) = if version >= IDS_FROM {
@@ -327,23 +318,17 @@ impl<'a> Delivery<'a> {
             follower.begin_anew();
         } else if follower.may_miss_tombstones() && vet::are_cleaned(&self.batches, replica.end()) {
             tracing::warn!(topic = %follower.topic, partition = follower.index(), "shadow: it was behind for longer than delete.retention.ms, and is copied again");
-            return Ok(replica
-                .go_back(
-                    Back::RestartAt(replica.log_start()),
-                    self.ask.position.leader.epoch,
-                )
-                .await?);
+            let restart = Back::RestartAt(replica.log_start());
+            let epoch = self.ask.position.leader.epoch;
+            return Ok(replica.go_back(restart, epoch).await?);
         }
         for BatchRange { header, range } in &self.batches {
             let batch = self.records.slice(range.clone());
             vet::check_sum(header, &batch)?;
             let holds_start = header.base_offset < replica.end();
             if holds_start {
-                Box::pin(history::go_back(
-                    self.ask,
-                    Back::RestartAt(header.base_offset),
-                ))
-                .await?;
+                let restart = Back::RestartAt(header.base_offset);
+                Box::pin(history::go_back(self.ask, restart)).await?;
             }
             replica.append(batch, header).await?;
             if holds_start {
