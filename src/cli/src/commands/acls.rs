@@ -179,13 +179,10 @@ impl Acls {
         match self {
             Acls::Allow(entry) => entry.add(Permission::Allow),
             Acls::Deny(entry) => entry.add(Permission::Deny),
-            Acls::List(list) => {
-                let answered = list.question.answer(&COLUMNS, |client| {
-                    let all = block_on(client.acls())?;
-                    Ok(rows(&picked(all, list.of.as_deref(), list.on.as_deref())?))
-                });
-                answered.map(|_| ())
-            }
+            Acls::List(list) => list.question.show(&COLUMNS, |client| {
+                let all = block_on(client.acls())?;
+                Ok(rows(&picked(all, list.of.as_deref(), list.on.as_deref())?))
+            }),
             Acls::Remove(remove) => {
                 let mut gone = Vec::new();
                 let client = remove.question.answer(&COLUMNS, |client| {

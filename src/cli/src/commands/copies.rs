@@ -79,14 +79,12 @@ fn written(
 ) -> anyhow::Result<()> {
     // Only a file is replaced: a device or a pipe is written to.
     let is_file = |path: &&Path| path.metadata().map_or(true, |there| there.is_file());
-    let is_there = path.is_some_and(|path| path.as_os_str() == "-") || path.is_none();
-    if let Some(path) = path.filter(|path| !is_there && !is_file(path)) {
-        let mut out = BufWriter::new(OpenOptions::new().write(true).open(path)?);
-        fill(&mut out)?;
-        return Ok(out.flush()?);
-    }
-    let Some(path) = path.filter(|_| !is_there) else {
-        let mut out = BufWriter::new(std::io::stdout().lock());
+    let path = path.filter(|path| path.as_os_str() != "-");
+    let Some(path) = path.filter(is_file) else {
+        let mut out: BufWriter<Box<dyn Write>> = BufWriter::new(match path {
+            Some(path) => Box::new(OpenOptions::new().write(true).open(path)?),
+            None => Box::new(std::io::stdout().lock()),
+        });
         fill(&mut out)?;
         return Ok(out.flush()?);
     };

@@ -154,7 +154,7 @@ impl Groups {
                     });
                     Ok(rows.collect())
                 };
-                question.answer(&LIST, rows).map(drop)
+                question.show(&LIST, rows)
             }
             Groups::Describe(one) => one.members(),
             Groups::Lag(one) => one.lag(),
@@ -182,7 +182,7 @@ impl One {
             });
             Ok(rows.collect())
         };
-        self.question.answer(&MEMBERS, rows).map(drop)
+        self.question.show(&MEMBERS, rows)
     }
 
     fn lag(&self) -> anyhow::Result<()> {
@@ -205,7 +205,7 @@ impl One {
             });
             Ok(rows.collect())
         };
-        self.question.answer(&LAG, rows).map(drop)
+        self.question.show(&LAG, rows)
     }
 }
 

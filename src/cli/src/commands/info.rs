@@ -41,6 +41,6 @@ impl Info {
             });
             Ok(rows.collect())
         };
-        self.question.answer(&COLUMNS, rows).map(drop)
+        self.question.show(&COLUMNS, rows)
     }
 }

@@ -71,14 +71,14 @@ impl Operators {
             ),
         }
     }
+}
 
-    /// Of a metric, each shard's value.
-    pub(super) fn of_shards(&self, metrics: &str, name: &str) -> Vec<f64> {
-        let prefix = format!("{name}{{shard=\"");
-        let lines = metrics.lines().filter(|line| line.starts_with(&prefix));
-        let values = lines.filter_map(|line| line.rsplit(' ').next()?.parse().ok());
-        values.collect()
-    }
+/// Of a metric, each shard's value.
+pub(super) fn of_shards(metrics: &str, name: &str) -> Vec<f64> {
+    let prefix = format!("{name}{{shard=\"");
+    let lines = metrics.lines().filter(|line| line.starts_with(&prefix));
+    let values = lines.filter_map(|line| line.rsplit(' ').next()?.parse().ok());
+    values.collect()
 }
 
 /// Microseconds of an answer's nanoseconds.

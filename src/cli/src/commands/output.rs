@@ -63,6 +63,15 @@ impl Question {
         Ok(Some(client))
     }
 
+    /// As [`Question::answer`], where nothing is to be done next.
+    pub(super) fn show(
+        &self,
+        columns: &[Column],
+        rows: impl FnOnce(&mut Blocking) -> anyhow::Result<Vec<Row>>,
+    ) -> anyhow::Result<()> {
+        self.answer(columns, rows).map(drop)
+    }
+
     /// As [`Output::change`], of a change to the cluster.
     pub(super) fn change(
         &self,

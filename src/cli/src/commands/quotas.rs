@@ -125,25 +125,22 @@ impl Quotas {
                     Ok(true)
                 })
             }
-            Quotas::List { question } => {
-                let answered = question.answer(&COLUMNS, |client| {
-                    let mut rows = Vec::new();
-                    for (entity, quotas) in block_on(client.quotas())? {
-                        for (name, value) in quotas {
-                            let own = NAMES.iter().find(|(_, kafkas)| kafkas.name() == name);
-                            let own = own.map_or(name.as_str(), |(own, _)| own);
-                            rows.push(vec![
-                                json!(shown(&entity)),
-                                json!(own),
-                                json!(value),
-                                json!(name),
-                            ]);
-                        }
+            Quotas::List { question } => question.show(&COLUMNS, |client| {
+                let mut rows = Vec::new();
+                for (entity, quotas) in block_on(client.quotas())? {
+                    for (name, value) in quotas {
+                        let own = NAMES.iter().find(|(_, kafkas)| kafkas.name() == name);
+                        let own = own.map_or(name.as_str(), |(own, _)| own);
+                        rows.push(vec![
+                            json!(shown(&entity)),
+                            json!(own),
+                            json!(value),
+                            json!(name),
+                        ]);
                     }
-                    Ok(rows)
-                });
-                answered.map(|_| ())
-            }
+                }
+                Ok(rows)
+            }),
         }
     }
 }

@@ -36,17 +36,8 @@ impl Reading {
     ) -> anyhow::Result<Self> {
         let known = block_on(client.topic(topic))?;
         let indexes: Vec<i32> = match wanted {
-            [] => known
-                .partitions
-                .iter()
-                .map(|partition| partition.index)
-                .collect(),
-            wanted => wanted
-                .iter()
-                .copied()
-                .collect::<BTreeSet<_>>()
-                .into_iter()
-                .collect(),
+            [] => known.partitions.iter().map(|own| own.index).collect(),
+            wanted => BTreeSet::from_iter(wanted).into_iter().copied().collect(),
         };
         if let Some(missing) = indexes
             .iter()

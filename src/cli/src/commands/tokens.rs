@@ -72,57 +72,56 @@ fn settings(token: &DelegationToken, target: &Target) -> anyhow::Result<String> 
     ))
 }
 
+impl Create {
+    /// Makes the file first: a token that cannot be kept is not made.
+    fn make(&self, target: &Target) -> anyhow::Result<bool> {
+        let path = &self.to;
+        let file = std::fs::OpenOptions::new()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(path);
+        let mut file = file.with_context(|| format!("{} cannot be written", path.display()))?;
+        let made = target.connect().and_then(|mut client| {
+            let lifetime_ms = self.hours.map(|hours| i64::from(hours) * 3_600_000);
+            Ok(block_on(client.create_token(&self.renewer, lifetime_ms))?)
+        });
+        let token = match made {
+            Ok(token) => token,
+            Err(error) => {
+                std::fs::remove_file(path)?;
+                return Err(error);
+            }
+        };
+        file.write_all(settings(&token, target)?.as_bytes())?;
+        eprintln!("token {} of {}: {}", token.id, token.owner, path.display());
+        Ok(true)
+    }
+}
+
 impl Tokens {
     pub(super) fn run(&self) -> anyhow::Result<()> {
         match self {
             Tokens::Create(create) => {
-                create
-                    .question
-                    .change(&create.to.to_string_lossy(), |target| {
-                        let path = &create.to;
-                        let file = std::fs::OpenOptions::new()
-                            .write(true)
-                            .create_new(true)
-                            .mode(0o600)
-                            .open(path);
-                        let mut file =
-                            file.with_context(|| format!("{} cannot be written", path.display()))?;
-                        let made = target.connect().and_then(|mut client| {
-                            let lifetime_ms =
-                                create.hours.map(|hours| i64::from(hours) * 3_600_000);
-                            Ok(block_on(client.create_token(&create.renewer, lifetime_ms))?)
-                        });
-                        let token = match made {
-                            Ok(token) => token,
-                            Err(error) => {
-                                std::fs::remove_file(path)?;
-                                return Err(error);
-                            }
-                        };
-                        file.write_all(settings(&token, target)?.as_bytes())?;
-                        eprintln!("token {} of {}: {}", token.id, token.owner, path.display());
-                        Ok(true)
-                    })
+                let name = create.to.to_string_lossy();
+                create.question.change(&name, |target| create.make(target))
             }
             Tokens::Expire { id, question } => question.change(id, |target| {
                 block_on(target.connect()?.end_token(id))?;
                 Ok(true)
             }),
-            Tokens::List { question } => {
-                let answered = question.answer(&COLUMNS, |client| {
-                    let all = block_on(client.tokens())?.into_iter();
-                    let row = |of: DelegationToken| {
-                        vec![
-                            json!(of.id),
-                            json!(of.owner),
-                            time(of.ends_ms.0),
-                            time(of.ends_ms.1),
-                        ]
-                    };
-                    Ok(all.map(row).collect())
-                });
-                answered.map(|_| ())
-            }
+            Tokens::List { question } => question.show(&COLUMNS, |client| {
+                let all = block_on(client.tokens())?.into_iter();
+                let row = |of: DelegationToken| {
+                    vec![
+                        json!(of.id),
+                        json!(of.owner),
+                        time(of.ends_ms.0),
+                        time(of.ends_ms.1),
+                    ]
+                };
+                Ok(all.map(row).collect())
+            }),
         }
     }
 }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tailwater_client::block_on;
 
 use super::groups;
-use super::operators::{Operators, longest, us};
+use super::operators::{Operators, longest, of_shards, us};
 use super::output::{Column, Output};
 use super::target::Target;
 
@@ -191,12 +191,8 @@ impl Top {
 
     fn shards(&self) -> anyhow::Result<Rows> {
         let (_, metrics) = self.operators.get("/metrics")?;
-        let busy = self
-            .operators
-            .of_shards(&metrics, "tailwater_shard_utilisation_ratio");
-        let stalls = self
-            .operators
-            .of_shards(&metrics, "tailwater_loop_stalls_total");
+        let busy = of_shards(&metrics, "tailwater_shard_utilisation_ratio");
+        let stalls = of_shards(&metrics, "tailwater_loop_stalls_total");
         let budget = self.operators.json("/v1/shards")?["budget"].as_f64();
         let budget = budget.map(|left| (left * 100.0).round() as i64);
         let row = |(shard, (busy, stalls)): (usize, (f64, f64))| {

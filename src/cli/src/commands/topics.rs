@@ -250,7 +250,7 @@ impl List {
             let shown = shown.filter(|topic| self.internal || !topic.is_internal);
             Ok(shown.map(|topic| listed(topic)).collect())
         };
-        self.question.answer(&LIST, rows).map(drop)
+        self.question.show(&LIST, rows)
     }
 }
 
@@ -269,15 +269,11 @@ fn listed(topic: &Topic) -> Row {
 
 impl Describe {
     fn run(&self) -> anyhow::Result<()> {
-        let answered = match self.configs {
-            true => self
-                .question
-                .answer(&CONFIGS, |client| self.configs(client)),
-            false => self
-                .question
-                .answer(&PARTITIONS, |client| self.partitions(client)),
-        };
-        answered.map(drop)
+        let question = &self.question;
+        match self.configs {
+            true => question.show(&CONFIGS, |client| self.configs(client)),
+            false => question.show(&PARTITIONS, |client| self.partitions(client)),
+        }
     }
 
     fn configs(&self, client: &mut Blocking) -> anyhow::Result<Vec<Row>> {
@@ -340,11 +336,8 @@ impl Alter {
         let reset = self.reset.iter().cloned().map(ConfigChange::Reset);
         let changes: Vec<_> = set.chain(reset).collect();
         self.question.change(&self.topic, |target| {
-            block_on(
-                target
-                    .connect()?
-                    .alter_configs(&self.topic, &changes, self.dry_run),
-            )?;
+            let mut client = target.connect()?;
+            block_on(client.alter_configs(&self.topic, &changes, self.dry_run))?;
             Ok(!self.dry_run)
         })
     }

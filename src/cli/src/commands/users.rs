@@ -62,20 +62,17 @@ const COLUMNS: [Column; 3] = [
 impl Users {
     pub(super) fn run(&self) -> anyhow::Result<()> {
         match self {
-            Users::List { question } => {
-                let answered = question.answer(&COLUMNS, |client| {
-                    let all = block_on(client.credentials())?.into_iter();
-                    let row = |of: tailwater_client::KnownCredential| {
-                        vec![
-                            json!(of.user),
-                            json!(of.mechanism.map(Scram::name)),
-                            json!(of.iterations),
-                        ]
-                    };
-                    Ok(all.map(row).collect())
-                });
-                answered.map(|_| ())
-            }
+            Users::List { question } => question.show(&COLUMNS, |client| {
+                let all = block_on(client.credentials())?.into_iter();
+                let row = |of: tailwater_client::KnownCredential| {
+                    vec![
+                        json!(of.user),
+                        json!(of.mechanism.map(Scram::name)),
+                        json!(of.iterations),
+                    ]
+                };
+                Ok(all.map(row).collect())
+            }),
             Users::Add(add) => add.question.change(&add.name, |target| {
                 let password = match &add.password {
                     Some(place) => credentials::secret(place)?,

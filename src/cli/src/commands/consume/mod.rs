@@ -175,16 +175,7 @@ impl Consume {
             _ if self.count == Some(0) => {}
             (Some(group), _) => self.read_as_member(group, range, &mut printer)?,
             (None, Some(tail)) => self.read_tail(tail, &mut printer)?,
-            (None, None) => {
-                let mut reading = Reading::begin(
-                    self.target.connect()?,
-                    &self.topic,
-                    &self.partition,
-                    self.follow,
-                )?;
-                reading.limit_to(range)?;
-                self.read(reading, &mut printer)?;
-            }
+            (None, None) => self.read(self.reading(range)?, &mut printer)?,
         }
         if self.format == Format::Json {
             let end: &[u8] = if printer.printed == 0 {
@@ -231,6 +222,13 @@ impl Consume {
         )?)
     }
 
+    fn reading(&self, range: Range) -> anyhow::Result<Reading> {
+        let client = self.target.connect()?;
+        let mut reading = Reading::begin(client, &self.topic, &self.partition, self.follow)?;
+        reading.limit_to(range)?;
+        Ok(reading)
+    }
+
     fn read(&self, mut reading: Reading, printer: &mut Printer) -> anyhow::Result<()> {
         while self.follow || !reading.is_done() {
             for fetched in reading.poll()? {
@@ -251,17 +249,8 @@ impl Consume {
     }
 
     fn read_tail(&self, tail: usize, printer: &mut Printer) -> anyhow::Result<()> {
-        let mut reading = Reading::begin(
-            self.target.connect()?,
-            &self.topic,
-            &self.partition,
-            self.follow,
-        )?;
-        let last = u64::try_from(tail).unwrap_or(u64::MAX);
-        reading.limit_to(Range {
-            from: OffsetSpec::BeforeEnd(last),
-            to: None,
-        })?;
+        let from = OffsetSpec::BeforeEnd(u64::try_from(tail).unwrap_or(u64::MAX));
+        let mut reading = self.reading(Range { from, to: None })?;
         let mut records: Vec<(i32, Record)> = Vec::new();
         while !reading.is_done() {
             for fetched in reading.poll()? {
@@ -294,19 +283,10 @@ impl Consume {
         range: Range,
         printer: &mut Printer,
     ) -> anyhow::Result<()> {
-        let start = match range {
-            Range {
-                from: OffsetSpec::Start,
-                to: None,
-            } => When::Earliest,
-            Range {
-                from: OffsetSpec::End,
-                to: None,
-            } => When::Latest,
-            Range {
-                from: OffsetSpec::At(ms),
-                to: None,
-            } => When::At(ms),
+        let start = match (range.from, range.to) {
+            (OffsetSpec::Start, None) => When::Earliest,
+            (OffsetSpec::End, None) => When::Latest,
+            (OffsetSpec::At(ms), None) => When::At(ms),
             _ => {
                 let text = "a group reads on from what it has committed: -o start, end or @TIME says where a new one begins";
                 return Err(Usage(text.to_owned()).into());

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::Read;
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::AsFd;
 use std::path::Path;
 
 use anyhow::Context;
@@ -72,32 +72,14 @@ fn now_ms() -> i64 {
     Timestamp::now().as_millisecond()
 }
 
-enum Source {
-    Stdin(std::io::Stdin),
-    File(File),
-}
+/// Standard input or a file: `poll` can tell whether a read would wait.
+trait Source: Read + AsFd {}
 
-impl Read for Source {
-    fn read(&mut self, into: &mut [u8]) -> std::io::Result<usize> {
-        match self {
-            Source::Stdin(stdin) => stdin.read(into),
-            Source::File(file) => file.read(into),
-        }
-    }
-}
-
-impl Source {
-    fn fd(&self) -> BorrowedFd<'_> {
-        match self {
-            Source::Stdin(stdin) => stdin.as_fd(),
-            Source::File(file) => file.as_fd(),
-        }
-    }
-}
+impl<T: Read + AsFd> Source for T {}
 
 /// Lines of a stream.
 pub(super) struct Lines {
-    from: Source,
+    from: Box<dyn Source>,
     of: Of,
     format: Option<Divided>,
     left: u64,
@@ -117,11 +99,9 @@ impl Lines {
         format: Option<&str>,
         count: Option<u64>,
     ) -> anyhow::Result<Self> {
-        let from = match file {
-            Some(path) => {
-                Source::File(File::open(path).with_context(|| path.display().to_string())?)
-            }
-            None => Source::Stdin(std::io::stdin()),
+        let from: Box<dyn Source> = match file {
+            Some(path) => Box::new(File::open(path).with_context(|| path.display().to_string())?),
+            None => Box::new(std::io::stdin()),
         };
         Ok(Self {
             from,
@@ -139,7 +119,7 @@ impl Lines {
     /// Whether the rest of the next line has to be waited for.
     fn may_block(&mut self) -> anyhow::Result<bool> {
         while !self.is_over && self.end().is_none() {
-            let mut fds = [PollFd::from_borrowed_fd(self.from.fd(), PollFlags::IN)];
+            let mut fds = [PollFd::from_borrowed_fd(self.from.as_fd(), PollFlags::IN)];
             let now = rustix::event::Timespec {
                 tv_sec: 0,
                 tv_nsec: 0,
@@ -212,19 +192,12 @@ impl Lines {
             record.headers.extend(common.headers.iter().cloned());
             return Ok(Some((partition, record)));
         }
-        let Some(format) = &self.format else {
-            return Ok(Some((
-                None,
-                Record {
-                    value: Some(Bytes::from(line)),
-                    timestamp: now_ms(),
-                    ..common.clone()
-                },
-            )));
+        let (key, value) = match &self.format {
+            None => (None, Bytes::from(line)),
+            Some(format) => format
+                .of(&line)
+                .with_context(|| format!("line {number} is not as -f says"))?,
         };
-        let (key, value) = format
-            .of(&line)
-            .with_context(|| format!("line {number} is not as -f says"))?;
         let record = Record {
             key: key.or_else(|| common.key.clone()),
             value: Some(value),

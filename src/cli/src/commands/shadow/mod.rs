@@ -101,7 +101,7 @@ const COLUMNS: [Column; 6] = [
 impl Shadow {
     pub(super) fn run(&self) -> anyhow::Result<()> {
         match self {
-            Shadow::Status { question } => question.answer(&COLUMNS, status_rows).map(drop),
+            Shadow::Status { question } => question.show(&COLUMNS, status_rows),
             Shadow::Promote(promote) => promote.run(),
             Shadow::Verify(verify) => verify.run(),
         }

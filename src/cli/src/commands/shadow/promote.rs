@@ -48,9 +48,7 @@ const COLUMNS: [Column; 5] = [
 
 impl Promote {
     pub(super) fn run(&self) -> anyhow::Result<()> {
-        self.question
-            .answer(&COLUMNS, |client| self.promote(client))
-            .map(drop)
+        self.question.show(&COLUMNS, |client| self.promote(client))
     }
 
     fn promote(&self, client: &mut Blocking) -> anyhow::Result<Vec<Row>> {
