@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tailwater_coordinator::{Reader, Writer};
 use uuid::Uuid;
 
-use super::{RecordError, version};
+use super::{RecordError, first_tag, version};
 
 /// A committed offset (keys 0 and 1).
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,8 +21,6 @@ pub(crate) struct OffsetValue {
     /// The nil id if not known.
     pub(crate) topic: Uuid,
 }
-
-const TOPIC_ID_TAG: u32 = 0;
 
 impl OffsetValue {
     pub(crate) fn decode(bytes: &[u8]) -> Result<OffsetValue, RecordError> {
@@ -40,15 +38,10 @@ impl OffsetValue {
             1 => Some(reader.i64()?).filter(|at| *at != -1),
             _ => None,
         };
-        let mut topic = Uuid::nil();
-        if version >= 4 {
-            reader.tags(|tag, field| {
-                if tag == TOPIC_ID_TAG {
-                    topic = field.uuid()?;
-                }
-                Ok(())
-            })?;
-        }
+        let topic = match version {
+            4.. => first_tag(&mut reader, Reader::uuid)?.unwrap_or_default(),
+            _ => Uuid::nil(),
+        };
         Ok(OffsetValue {
             offset,
             leader_epoch,
@@ -95,7 +88,7 @@ impl OffsetValue {
         if self.topic.is_nil() {
             writer.tags(&[]);
         } else {
-            writer.tags(&[(TOPIC_ID_TAG, self.topic.as_bytes())]);
+            writer.tags(&[(0, self.topic.as_bytes())]);
         }
         writer.finish()
     }

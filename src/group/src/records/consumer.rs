@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tailwater_coordinator::{Reader, Writer};
 use uuid::Uuid;
 
-use super::{RecordError, version};
+use super::{RecordError, first_tag, version};
 
 fn no_tags(reader: &mut Reader<'_>) -> Result<(), RecordError> {
     reader.tags(|_, _| Ok(()))
@@ -36,17 +36,9 @@ impl ConsumerGroupValue {
     pub(crate) fn decode(bytes: &[u8]) -> Result<ConsumerGroupValue, RecordError> {
         let mut reader = Reader::new(bytes);
         version(&mut reader, 3, 0)?;
-        let epoch = reader.i32()?;
-        let mut metadata_hash = 0;
-        reader.tags(|tag, field| {
-            if tag == 0 {
-                metadata_hash = field.i64()?;
-            }
-            Ok(())
-        })?;
         Ok(ConsumerGroupValue {
-            epoch,
-            metadata_hash,
+            epoch: reader.i32()?,
+            metadata_hash: first_tag(&mut reader, Reader::i64)?.unwrap_or(0),
         })
     }
 
@@ -93,7 +85,7 @@ impl ConsumerMemberValue {
     pub(crate) fn decode(bytes: &[u8]) -> Result<ConsumerMemberValue, RecordError> {
         let mut reader = Reader::new(bytes);
         version(&mut reader, 5, 0)?;
-        let mut value = ConsumerMemberValue {
+        Ok(ConsumerMemberValue {
             instance: reader.compact_nullable_string()?,
             rack: reader.compact_nullable_string()?,
             client_id: reader.compact_string()?,
@@ -102,15 +94,8 @@ impl ConsumerMemberValue {
             topic_regex: reader.compact_nullable_string()?,
             rebalance_timeout_ms: reader.i32()?,
             assignor: reader.compact_nullable_string()?,
-            classic: None,
-        };
-        reader.tags(|tag, field| {
-            if tag == 0 {
-                value.classic = ClassicMetadata::decode(field)?;
-            }
-            Ok(())
-        })?;
-        Ok(value)
+            classic: first_tag(&mut reader, ClassicMetadata::decode)?.flatten(),
+        })
     }
 
     pub(crate) fn encode(&self) -> Bytes {
@@ -179,17 +164,9 @@ impl TargetEpochValue {
     pub(crate) fn decode(bytes: &[u8]) -> Result<TargetEpochValue, RecordError> {
         let mut reader = Reader::new(bytes);
         version(&mut reader, 6, 0)?;
-        let epoch = reader.i32()?;
-        let mut timestamp_ms = 0;
-        reader.tags(|tag, field| {
-            if tag == 0 {
-                timestamp_ms = field.i64()?;
-            }
-            Ok(())
-        })?;
         Ok(TargetEpochValue {
-            epoch,
-            timestamp_ms,
+            epoch: reader.i32()?,
+            timestamp_ms: first_tag(&mut reader, Reader::i64)?.unwrap_or(0),
         })
     }
 
@@ -213,19 +190,10 @@ pub(crate) struct AssignedTopic {
 fn assigned(reader: &mut Reader<'_>) -> Result<Vec<AssignedTopic>, RecordError> {
     let count = reader.compact_count()?;
     reader.elements(count, |reader| {
-        let topic = reader.uuid()?;
-        let partitions = reader.compact_i32s()?;
-        let mut epochs = None;
-        reader.tags(|tag, field| {
-            if tag == 0 {
-                epochs = Some(field.compact_i32s()?);
-            }
-            Ok(())
-        })?;
         Ok(AssignedTopic {
-            topic,
-            partitions,
-            epochs,
+            topic: reader.uuid()?,
+            partitions: reader.compact_i32s()?,
+            epochs: first_tag(reader, Reader::compact_i32s)?,
         })
     })
 }

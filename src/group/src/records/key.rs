@@ -83,30 +83,22 @@ impl Key {
     /// The key's bytes.
     pub(crate) fn encode(&self) -> Bytes {
         let mut writer = Writer::new(self.version());
+        writer.string(self.group());
         match self {
             Key::Offset {
-                group,
-                topic,
-                partition,
+                topic, partition, ..
             } => {
-                writer.string(group);
                 writer.string(topic);
                 writer.i32(*partition);
             }
-            Key::Group { group }
-            | Key::ConsumerGroup { group }
-            | Key::ConsumerPartitions { group }
-            | Key::TargetEpoch { group } => writer.string(group),
-            Key::ConsumerMember { group, member }
-            | Key::TargetMember { group, member }
-            | Key::CurrentMember { group, member } => {
-                writer.string(group);
-                writer.string(member);
-            }
-            Key::Regex { group, regex } => {
-                writer.string(group);
-                writer.string(regex);
-            }
+            Key::Group { .. }
+            | Key::ConsumerGroup { .. }
+            | Key::ConsumerPartitions { .. }
+            | Key::TargetEpoch { .. } => {}
+            Key::ConsumerMember { member, .. }
+            | Key::TargetMember { member, .. }
+            | Key::CurrentMember { member, .. } => writer.string(member),
+            Key::Regex { regex, .. } => writer.string(regex),
         }
         writer.finish()
     }

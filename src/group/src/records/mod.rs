@@ -29,5 +29,20 @@ fn version(reader: &mut Reader<'_>, key: i16, newest: i16) -> Result<i16, Record
     }
 }
 
+/// Reads tagged fields of which only tag 0 is known: what `read` makes of that one, if it is there.
+fn first_tag<'a, T>(
+    reader: &mut Reader<'a>,
+    read: impl Fn(&mut Reader<'a>) -> Result<T, RecordError>,
+) -> Result<Option<T>, RecordError> {
+    let mut found = None;
+    reader.tags(|tag, field| {
+        if tag == 0 {
+            found = Some(read(field)?);
+        }
+        Ok(())
+    })?;
+    Ok(found)
+}
+
 #[cfg(test)]
 mod tests;
