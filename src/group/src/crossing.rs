@@ -115,11 +115,7 @@ impl Groups {
                 .take_old(group.bytes().saturating_sub(old.bytes()))?,
             None => step.room.take_new(group.bytes())?,
         }
-        self.change(id, |old| {
-            if let Group::Classic(classic) = old {
-                classic.refuse_all(step);
-            }
-        });
+        self.change_classic(id, |old| old.refuse_all(step));
         self.forget(step, id);
         step.outcome.records.append(&mut records);
         group.rearm(step);

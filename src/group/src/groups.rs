@@ -16,7 +16,7 @@ use crate::offsets::{Offsets, Pending, Spot, not_found, offset_tombstone};
 use crate::parts::{Bookmark, SnapshotCursor};
 use crate::records::{GroupValue, Key, OffsetValue};
 use crate::reply::{Description, Listed, Reply};
-use crate::request::{JoinGroup, LeaveGroup, ListGroups, Request, SyncGroup};
+use crate::request::{Heartbeat, JoinGroup, LeaveGroup, ListGroups, Request, SyncGroup};
 use crate::step::Step;
 use crate::timers::Timer;
 
@@ -76,12 +76,15 @@ impl Groups {
     }
 
     /// Changes a classic group, if it is there and one still.
-    fn change_classic(&mut self, group: &str, change: impl FnOnce(&mut ClassicGroup)) {
-        self.change(group, |group| {
-            if let Group::Classic(group) = group {
-                change(group);
-            }
-        });
+    pub(crate) fn change_classic<R>(
+        &mut self,
+        group: &str,
+        change: impl FnOnce(&mut ClassicGroup) -> R,
+    ) -> Option<R> {
+        self.change(group, |group| match group {
+            Group::Classic(group) => Some(change(group)),
+            Group::Consumer(_) => None,
+        })?
     }
 
     /// Puts a group in, in the place of one of the same id.
@@ -146,24 +149,18 @@ impl Groups {
                     topic,
                     partition,
                 },
-                Some(value),
+                value,
             ) => {
-                let value = OffsetValue::decode(value)?;
-                self.offsets.put(&group, &topic, partition, value);
-                self.pending.outdate(&group, &topic, partition);
-                self.ensure(&group);
-            }
-            (
-                Key::Offset {
-                    group,
-                    topic,
-                    partition,
-                },
-                None,
-            ) => {
-                self.offsets.remove(&group, &topic, partition);
-                self.pending.remove(&group, &topic, partition);
-                self.drop_if_nothing(&group);
+                if let Some(value) = value {
+                    let value = OffsetValue::decode(value)?;
+                    self.offsets.put(&group, &topic, partition, value);
+                    self.pending.outdate(&group, &topic, partition);
+                    self.ensure(&group);
+                } else {
+                    self.offsets.remove(&group, &topic, partition);
+                    self.pending.remove(&group, &topic, partition);
+                    self.drop_if_nothing(&group);
+                }
             }
             (Key::Group { group }, Some(value)) => {
                 let decoded = GroupValue::decode(value)?;
@@ -238,18 +235,7 @@ impl Groups {
         let reply = match request {
             Request::Join(join) => return self.join(step, to, join),
             Request::Sync(sync) => return self.sync(step, to, sync),
-            Request::Heartbeat(heartbeat) => {
-                let beat = |group: &mut Group| match group {
-                    Group::Classic(group) => Some(group.heartbeat(step, heartbeat)),
-                    Group::Consumer(_) => None,
-                };
-                let result = self.change(&heartbeat.group, beat);
-                Reply::Heartbeat(match result {
-                    Some(Some(result)) => result,
-                    Some(None) => self.heartbeat_consumer(step, heartbeat),
-                    None => Err(unknown(&heartbeat.group)),
-                })
-            }
+            Request::Heartbeat(heartbeat) => Reply::Heartbeat(self.heartbeat(step, heartbeat)),
             Request::Leave(leave) => self.leave(step, leave),
             Request::Commit(commit) => Reply::Committed(self.commit(step, commit)),
             Request::Fetch(fetch) => Reply::Fetched(self.fetch(step, fetch)),
@@ -276,12 +262,8 @@ impl Groups {
         if self.join_consumer(step, to, join).is_some() {
             return;
         }
-        let joined = self.change(&join.group, |group| {
-            if let Group::Classic(group) = group {
-                group.join(step, to, join);
-            }
-        });
-        if joined.is_some() {
+        if self.by_id.contains_key(&join.group) {
+            self.change_classic(&join.group, |group| group.join(step, to, join));
             return;
         }
         let mut group = ClassicGroup::new(join.group.clone());
@@ -324,38 +306,32 @@ impl Groups {
     }
 
     fn sync(&mut self, step: &mut Step<'_>, to: ReplyTo, sync: &SyncGroup) {
-        let is_classic = self.change(&sync.group, |group| match group {
-            Group::Classic(group) => {
-                group.sync(step, to, sync);
-                true
-            }
-            Group::Consumer(_) => false,
-        });
-        match is_classic {
-            Some(true) => {}
-            Some(false) => self.sync_consumer(step, to, sync),
+        match self.change_classic(&sync.group, |group| group.sync(step, to, sync)) {
+            Some(()) => {}
+            None if self.by_id.contains_key(&sync.group) => self.sync_consumer(step, to, sync),
             None => step.reply(to, Reply::Synced(Err(unknown(&sync.group)))),
         }
     }
 
+    fn heartbeat(&mut self, step: &mut Step<'_>, beat: &Heartbeat) -> Result<(), GroupError> {
+        match self.change_classic(&beat.group, |group| group.heartbeat(step, beat)) {
+            Some(result) => result,
+            None if self.by_id.contains_key(&beat.group) => self.heartbeat_consumer(step, beat),
+            None => Err(unknown(&beat.group)),
+        }
+    }
+
     fn leave(&mut self, step: &mut Step<'_>, leave: &LeaveGroup) -> Reply {
-        let left = self.change(&leave.group, |group| match group {
-            Group::Classic(group) => Some(group.leave(step, leave)),
-            Group::Consumer(_) => None,
-        });
-        match left {
-            Some(Some(results)) => Reply::Left(Ok(results)),
-            Some(None) => self.leave_consumer(step, leave),
+        match self.change_classic(&leave.group, |group| group.leave(step, leave)) {
+            Some(results) => Reply::Left(Ok(results)),
+            None if self.by_id.contains_key(&leave.group) => self.leave_consumer(step, leave),
             None => Reply::Left(Err(unknown(&leave.group))),
         }
     }
 
     /// A member has committed.
     pub(crate) fn note_commit(&mut self, step: &mut Step<'_>, group: &str, member: &Arc<str>) {
-        self.change(group, |group| match group {
-            Group::Classic(group) => group.note_commit(step, member),
-            Group::Consumer(_) => {}
-        });
+        self.change_classic(group, |group| group.note_commit(step, member));
     }
 
     fn describe(&self, id: &str) -> Result<Description, GroupError> {

@@ -62,29 +62,23 @@ impl Groups {
         request: &Request,
     ) -> bool {
         let max = step.config.batch_bytes_max;
-        let beside = |group: &str, member: &str, instance: &Option<Arc<str>>| {
+        // Whether something new does not fit beside the group's other members. Nothing new always does.
+        let too_large = |new: u64, group: &str, member: &str, instance: &Option<Arc<str>>| {
             let group = self.find(group);
-            group.map_or(0, |group| group.bytes_beside(member, instance.as_ref()))
+            let beside = group.map_or(0, |group| group.bytes_beside(member, instance.as_ref()));
+            new > 0 && new + beside > max
         };
         let reply = match request {
             Request::Join(join)
-                if too_large(
-                    joining(join),
-                    max,
-                    beside(&join.group, &join.member, &join.instance),
-                ) =>
+                if too_large(joining(join), &join.group, &join.member, &join.instance) =>
             {
                 Reply::Joined(Err((GroupError::RecordsTooLarge, join.member.clone())))
             }
-            Request::Sync(sync) if too_large(assigned(sync), max, 0) => {
+            Request::Sync(sync) if assigned(sync) > max => {
                 Reply::Synced(Err(GroupError::RecordsTooLarge))
             }
-            Request::ConsumerHeartbeat(heartbeat)
-                if too_large(
-                    subscribed(heartbeat),
-                    max,
-                    beside(&heartbeat.group, &heartbeat.member, &heartbeat.instance),
-                ) =>
+            Request::ConsumerHeartbeat(beat)
+                if too_large(subscribed(beat), &beat.group, &beat.member, &beat.instance) =>
             {
                 Reply::ConsumerHeartbeat(Err(GroupError::RecordsTooLarge))
             }
@@ -97,11 +91,6 @@ impl Groups {
         step.reply(to, reply);
         true
     }
-}
-
-/// Whether something new does not fit beside what is there. Nothing new always does.
-fn too_large(new: u64, max: u64, beside: u64) -> bool {
-    new > 0 && new + beside > max
 }
 
 #[cfg(test)]

@@ -34,8 +34,9 @@ pub(crate) use member::Member;
 pub(crate) use subscription::CONSUMER;
 
 /// Where a group stands.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum State {
+    #[default]
     Empty,
     PreparingRebalance,
     CompletingRebalance,
@@ -69,7 +70,7 @@ struct Initial {
 const PENDING_BYTES: u64 = 1_300;
 
 /// A classic group.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ClassicGroup {
     id: Arc<str>,
     state: State,
@@ -115,27 +116,7 @@ impl ClassicGroup {
     pub(crate) fn new(id: Arc<str>) -> ClassicGroup {
         ClassicGroup {
             id,
-            state: State::Empty,
-            state_since_ms: None,
-            generation: 0,
-            protocol_type: None,
-            protocol: None,
-            leader: None,
-            members: BTreeMap::new(),
-            statics: BTreeMap::new(),
-            pending: BTreeMap::new(),
-            unsynced: BTreeSet::new(),
-            supported: BTreeMap::new(),
-            joining: 0,
-            subscribed: None,
-            subscribed_bytes: 0,
-            unnoted_bytes: 0,
-            initial: None,
-            join_timer: None,
-            sync_timer: None,
-            durable: None,
-            bytes: 0,
-            held: 0,
+            ..ClassicGroup::default()
         }
     }
 

@@ -7,14 +7,11 @@ use uuid::Uuid;
 
 use super::key;
 use crate::error::GroupError;
-use crate::groups::Groups;
+use crate::groups::{Groups, STRING_BYTES_MAX};
 use crate::memory::group_bytes;
 use crate::records::OffsetValue;
 use crate::request::{CommitOffsets, DeleteOffsets, OffsetToCommit, TopicRef};
 use crate::step::Step;
-
-/// A string in a record is no longer.
-const STRING_BYTES_MAX: usize = i16::MAX as usize;
 
 /// The name and id of a partition's topic, if the partition is there.
 fn resolve(
@@ -78,10 +75,7 @@ impl Groups {
                 .may_create(step, &commit.group)
                 .map_err(GroupError::of_commit),
             None if commit.transaction.is_some() => Err(GroupError::IllegalGeneration),
-            None => Err(GroupError::GroupIdNotFound(format!(
-                "Group {} not found.",
-                commit.group
-            ))),
+            None => Err(not_found(&commit.group)),
         }
     }
 
