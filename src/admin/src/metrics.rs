@@ -30,12 +30,8 @@ fn write_all(out: &mut String, watched: &Watched) -> fmt::Result {
     let version = watched.version;
     head(out, "tailwater_info", "gauge", "What runs.")?;
     writeln!(out, "tailwater_info{{version=\"{version}\"}} 1")?;
-    head(
-        out,
-        "tailwater_ready",
-        "gauge",
-        "1 while clients are served.",
-    )?;
+    let help = "1 while clients are served.";
+    head(out, "tailwater_ready", "gauge", help)?;
     let ready = u8::from(watched.readiness() == Readiness::Ready);
     writeln!(out, "tailwater_ready {ready}")?;
     let Some(serving) = watched.serving() else {
@@ -54,30 +50,29 @@ fn head(out: &mut String, name: &str, kind: &str, help: &str) -> fmt::Result {
     writeln!(out, "# TYPE {name} {kind}")
 }
 
-fn work(out: &mut String, serving: &Serving) -> fmt::Result {
-    let name = "tailwater_shard_work_seconds_total";
-    head(
-        out,
-        name,
-        "counter",
-        "How long a shard has worked; to look on while nothing comes is no work.",
-    )?;
+/// A metric with a line for each shard.
+fn by_shard<T: fmt::Display>(
+    out: &mut String,
+    serving: &Serving,
+    (name, kind, help): (&str, &str, &str),
+    value: impl Fn(ShardId) -> T,
+) -> fmt::Result {
+    head(out, name, kind, help)?;
     for shard in serving.shards() {
-        let worked = serving.figures.work.of_shard(shard).as_secs_f64();
-        writeln!(out, "{name}{{shard=\"{}\"}} {worked}", shard.0)?;
-    }
-    let name = "tailwater_shard_utilisation_ratio";
-    head(
-        out,
-        name,
-        "gauge",
-        "The share of the last second that a shard worked.",
-    )?;
-    for shard in serving.shards() {
-        let share = serving.utilisation(shard);
-        writeln!(out, "{name}{{shard=\"{}\"}} {share}", shard.0)?;
+        writeln!(out, "{name}{{shard=\"{}\"}} {}", shard.0, value(shard))?;
     }
     Ok(())
+}
+
+fn work(out: &mut String, serving: &Serving) -> fmt::Result {
+    let name = "tailwater_shard_work_seconds_total";
+    let help = "How long a shard has worked; to look on while nothing comes is no work.";
+    let worked = |shard| serving.figures.work.of_shard(shard).as_secs_f64();
+    by_shard(out, serving, (name, "counter", help), worked)?;
+    let name = "tailwater_shard_utilisation_ratio";
+    let help = "The share of the last second that a shard worked.";
+    let share = |shard| serving.utilisation(shard);
+    by_shard(out, serving, (name, "gauge", help), share)
 }
 
 /// Of a broker that has a latency target.
@@ -87,60 +82,32 @@ fn acknowledgements(out: &mut String, serving: &Serving) -> fmt::Result {
         return Ok(());
     };
     let name = "tailwater_latency_target_seconds";
-    head(
-        out,
-        name,
-        "gauge",
-        "What 999 of 1,000 durable acknowledgements are to take at most.",
-    )?;
+    let help = "What 999 of 1,000 durable acknowledgements are to take at most.";
+    head(out, name, "gauge", help)?;
     writeln!(out, "{name} {}", target.as_secs_f64())?;
     let name = "tailwater_latency_error_budget_remaining_ratio";
     let help = "What is left of the late acknowledgements that the last hour may have; below 0 there were more.";
     head(out, name, "gauge", help)?;
     writeln!(out, "{name} {}", serving.budget_remaining())?;
     let name = "tailwater_durable_acknowledgements_total";
-    head(out, name, "counter", "Durable acknowledgements.")?;
-    for shard in serving.shards() {
-        writeln!(
-            out,
-            "{name}{{shard=\"{}\"}} {}",
-            shard.0,
-            told.of_shard(shard).all
-        )?;
-    }
+    let help = "Durable acknowledgements.";
+    let all = |shard| told.of_shard(shard).all;
+    by_shard(out, serving, (name, "counter", help), all)?;
     let name = "tailwater_late_acknowledgements_total";
-    head(
-        out,
-        name,
-        "counter",
-        "Of these, those that took longer than the target.",
-    )?;
-    for shard in serving.shards() {
-        writeln!(
-            out,
-            "{name}{{shard=\"{}\"}} {}",
-            shard.0,
-            told.of_shard(shard).late
-        )?;
-    }
+    let help = "Of these, those that took longer than the target.";
+    let late = |shard| told.of_shard(shard).late;
+    by_shard(out, serving, (name, "counter", help), late)?;
     let name = "tailwater_background_share_ratio";
     let help = "What the background is left of the operations that it may have on the device.";
-    head(out, name, "gauge", help)?;
-    for shard in serving.shards() {
-        let share = f64::from(told.share(shard)) / f64::from(FULL_SHARE);
-        writeln!(out, "{name}{{shard=\"{}\"}} {share}", shard.0)?;
-    }
-    Ok(())
+    let share = |shard| f64::from(told.share(shard)) / f64::from(FULL_SHARE);
+    by_shard(out, serving, (name, "gauge", help), share)
 }
 
 fn counters(out: &mut String, serving: &Serving) -> fmt::Result {
     for counter in Counter::ALL {
         let name = format!("tailwater_{}_total", counter.name());
-        head(out, &name, "counter", counter.help())?;
-        for shard in serving.shards() {
-            let count = serving.figures.counters.of_shard(shard, *counter);
-            writeln!(out, "{name}{{shard=\"{}\"}} {count}", shard.0)?;
-        }
+        let count = |shard| serving.figures.counters.of_shard(shard, *counter);
+        by_shard(out, serving, (&name, "counter", counter.help()), count)?;
     }
     Ok(())
 }
@@ -192,12 +159,8 @@ fn each_kind(
 
 fn requests(out: &mut String, serving: &Serving) -> fmt::Result {
     let name = "tailwater_request_seconds";
-    head(
-        out,
-        name,
-        "histogram",
-        "How long requests took, from their first bytes until their answers were given to the socket.",
-    )?;
+    let help = "How long requests took, from their first bytes until their answers were given to the socket.";
+    head(out, name, "histogram", help)?;
     for (api, shard, of_kind) in each_kind(serving) {
         let labels = format!("api=\"{}\",shard=\"{}\"", name_of(api), shard.0);
         histogram(out, name, &labels, &of_kind.total())?;
@@ -207,12 +170,8 @@ fn requests(out: &mut String, serving: &Serving) -> fmt::Result {
 
 fn stages(out: &mut String, serving: &Serving) -> fmt::Result {
     let name = "tailwater_request_stage_seconds";
-    head(
-        out,
-        name,
-        "histogram",
-        "How long requests were in each stage of their way.",
-    )?;
+    let help = "How long requests were in each stage of their way.";
+    head(out, name, "histogram", help)?;
     for (api, shard, of_kind) in each_kind(serving) {
         for stage in Stage::ALL {
             let of_stage = of_kind.stage(*stage);
