@@ -1,13 +1,11 @@
 //! From a data directory to a broker on every shard.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tailwater_broker::metadata::MetadataState;
 use tailwater_broker::{Broker, BrokerConfig, BrokerMesh, BrokerSeed, BrokerSettings};
 use tailwater_storage::{
-    MetadataReplay, RecoveryReport, ShardSeed, Storage, StorageConfig, TopicEra,
-    recover as recover_storage,
+    MetadataReplay, RecoveryReport, ShardSeed, Storage, StorageConfig, recover as recover_storage,
 };
 use uuid::Uuid;
 
@@ -47,19 +45,7 @@ pub(crate) async fn recover(program: &Program) -> Result<Recovery, StartError> {
     let known_topics = |replay: &MetadataReplay| {
         let replayed = MetadataState::replay(settings, replay.snapshot.as_deref(), &replay.entries)
             .map_err(|error| error.to_string())?;
-        let topics = replayed.image().topics();
-        let eras: BTreeMap<_, _> = topics
-            .map(|t| {
-                (
-                    t.id,
-                    TopicEra {
-                        partitions: t.partitions,
-                    },
-                )
-            })
-            .collect();
-        state = Some(replayed);
-        Ok(eras)
+        Ok(state.insert(replayed).topic_eras())
     };
     let config = storage_config(&program.config, &program.settings);
     let recovered = recover_storage(

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use tailwater_shadow::Shadow;
-use tailwater_shards::{BootError, Counters, Engine, Figures, Poll, RunConfig, Running};
+use tailwater_shards::{BootError, Counters, Engine, Figures, Poll, RunConfig, Running, Shutdown};
 
 use crate::census::Censuses;
 use crate::config::ServerConfig;
@@ -45,7 +45,7 @@ impl Server {
                 directories.keep();
                 Ok(RunningServer {
                     info,
-                    shutdown: Shutdown { switch: shutdown },
+                    shutdown,
                     censuses,
                     shadow,
                     running,
@@ -208,20 +208,6 @@ impl StartInfo {
     }
 }
 
-/// Asks a server to stop. Clone and Send.
-#[derive(Debug, Clone)]
-pub struct Shutdown {
-    switch: tailwater_shards::Shutdown,
-}
-
-impl Shutdown {
-    /// Stops accepting, answers what is in flight, checkpoints and ends; within a second.
-    /// Further calls do nothing.
-    pub fn trigger(&self) {
-        self.switch.trigger();
-    }
-}
-
 /// A server that serves.
 #[derive(Debug)]
 pub struct RunningServer {
@@ -254,7 +240,8 @@ impl RunningServer {
         self.running.passed_over()
     }
 
-    /// A handle that stops it, from any thread.
+    /// A switch for any thread. Once it is triggered the server stops accepting, answers what is in flight,
+    /// checkpoints and ends; within a second.
     pub fn shutdown_handle(&self) -> Shutdown {
         self.shutdown.clone()
     }

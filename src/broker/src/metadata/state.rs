@@ -8,7 +8,9 @@ use crate::BrokerError;
 use crate::codec::{Decoder, Encoder};
 use crate::config::{BrokerScope, BrokerSettings, Overrides, TopicConfig};
 use bytes::Bytes;
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use tailwater_storage::TopicEra;
 use uuid::Uuid;
 
 /// The format of snapshots.
@@ -93,6 +95,13 @@ impl MetadataState {
                 settings.batch_bytes_max
             )
         })
+    }
+
+    /// The topics that there are, as recovery has to know them.
+    pub fn topic_eras(&self) -> BTreeMap<Uuid, TopicEra> {
+        let era = |partitions| TopicEra { partitions };
+        let topics = self.image.topics();
+        topics.map(|t| (t.id, era(t.partitions))).collect()
     }
 
     /// The image of now.

@@ -1,6 +1,6 @@
 //! AddPartitionsToTxn: of one transaction, by its client; from version 4 on of several, by other brokers.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
@@ -75,7 +75,13 @@ async fn one(
 ) -> Vec<AddPartitionsToTxnTopicResult> {
     let topics = transaction.topics;
     let partitions = partitions_of(topics.iter().map(|topic| (&topic.name, &topic.partitions)));
-    let unknown = unknown(shard, &partitions);
+    let image = shard.broker.image();
+    let is_there = |name: &str, partition: i32| {
+        let has = image.topic(name).map_or(0, |topic| topic.partitions);
+        (0..has).contains(&partition)
+    };
+    let mut all = partitions.iter();
+    let are_there = all.all(|(name, own)| own.iter().all(|own| is_there(name, *own)));
     // Other brokers have asked for their clients already.
     let denied =
         |name: &str| version < BATCHED_FROM && !authorizer.may_topic(Operation::Write, name);
@@ -84,20 +90,19 @@ async fn one(
         .filter(|name| denied(name))
         .cloned()
         .collect();
-    if !unknown.is_empty() || !denied.is_empty() {
+    if !are_there || !denied.is_empty() {
         return answer(topics, |name, partition| {
             if denied.contains(name) {
                 return TOPIC_AUTHORIZATION_FAILED;
             }
-            let is_unknown = unknown
-                .get(name)
-                .is_some_and(|own| own.contains(&partition));
-            match is_unknown {
-                true => UNKNOWN_TOPIC_OR_PARTITION,
-                false => OPERATION_NOT_ATTEMPTED,
+            match is_there(name, partition) {
+                true => OPERATION_NOT_ATTEMPTED,
+                false => UNKNOWN_TOPIC_OR_PARTITION,
             }
         });
     }
+    // The request may wait for long, and is not to keep an old image meanwhile.
+    drop(image);
     let add = AddPartitions {
         id: Arc::from(&**transaction.transactional_id),
         producer_id: transaction.producer_id.0,
@@ -124,21 +129,6 @@ async fn one(
             }
         }),
     }
-}
-
-/// Those that are not there.
-fn unknown(shard: &Shard, partitions: &Partitions) -> Partitions {
-    let image = shard.broker.image();
-    let missing = |(name, own): (&Arc<str>, &BTreeSet<i32>)| {
-        let has = image.topic(name).map_or(0, |topic| topic.partitions);
-        let missing = own.iter().filter(|own| !(0..has).contains(*own));
-        (name.clone(), missing.copied().collect())
-    };
-    let unknown: BTreeMap<_, _> = partitions.iter().map(missing).collect();
-    let named = unknown.into_iter();
-    named
-        .filter(|(_, own): &(_, std::collections::BTreeSet<i32>)| !own.is_empty())
-        .collect()
 }
 
 fn answer(

@@ -36,74 +36,39 @@ pub(crate) async fn handle(
     };
     let response = FindCoordinatorResponse::default();
     Response::FindCoordinator(if context.header.version >= BATCHED_FROM {
-        let coordinator = |key: StrBytes| {
-            let Found {
-                error_code,
-                node,
-                host,
-                port,
-            } = found(shard, refusal(&key), request.key_type, &key);
-            Coordinator::default()
-                .with_key(key)
-                .with_node_id(node)
-                .with_host(host)
-                .with_port(port)
-                .with_error_code(error_code)
-                .with_error_message(Some(StrBytes::new()))
-        };
+        let coordinator = |key: StrBytes| found(shard, refusal(&key), request.key_type, key);
         let keys = request.coordinator_keys.into_iter();
         response.with_coordinators(keys.map(coordinator).collect())
     } else {
-        let Found {
-            error_code,
-            node,
-            host,
-            port,
-        } = found(shard, refusal(&request.key), request.key_type, &request.key);
+        let found = found(shard, refusal(&request.key), request.key_type, request.key);
         response
-            .with_error_code(error_code)
-            .with_error_message(Some(text(sentence(error_code))))
-            .with_node_id(node)
-            .with_host(host)
-            .with_port(port)
+            .with_error_code(found.error_code)
+            .with_error_message(Some(text(sentence(found.error_code))))
+            .with_node_id(found.node_id)
+            .with_host(found.host)
+            .with_port(found.port)
     })
 }
 
-/// A coordinator, or why there is none.
-struct Found {
-    error_code: i16,
-    node: BrokerId,
-    host: StrBytes,
-    port: i32,
-}
-
-/// The coordinator of that group or transactional id, unless all were refused.
-fn found(shard: &Shard, refusal: i16, key_type: i8, key: &str) -> Found {
-    let coordinator = match key_type {
-        TRANSACTION => shard.broker.transaction_coordinator(key),
-        _ => shard.broker.coordinator(key),
+/// The coordinator of that group or transactional id, or why there is none.
+fn found(shard: &Shard, refusal: i16, key_type: i8, key: StrBytes) -> Coordinator {
+    let owner = match key_type {
+        TRANSACTION => shard.broker.transaction_coordinator(&key),
+        _ => shard.broker.coordinator(&key),
     };
-    match coordinator.filter(|_| refusal == NONE) {
-        Some(owner) => {
-            let node = shard.identity.of_shard(owner);
-            Found {
-                error_code: NONE,
-                node: broker_id(node),
-                host: node.host.clone(),
-                port: i32::from(node.port),
-            }
-        }
-        None => Found {
-            // Refused, or their topic has gone meanwhile.
-            error_code: if refusal == NONE {
-                COORDINATOR_NOT_AVAILABLE
-            } else {
-                refusal
-            },
-            node: BrokerId::from(-1),
-            host: StrBytes::new(),
-            port: -1,
-        },
+    let answer = Coordinator::default()
+        .with_key(key)
+        .with_node_id(BrokerId::from(-1))
+        .with_port(-1)
+        .with_error_message(Some(StrBytes::new()));
+    match (refusal, owner.map(|owner| shard.identity.of_shard(owner))) {
+        (NONE, Some(node)) => answer
+            .with_node_id(broker_id(node))
+            .with_host(node.host.clone())
+            .with_port(i32::from(node.port)),
+        // Their topic has gone meanwhile.
+        (NONE, None) => answer.with_error_code(COORDINATOR_NOT_AVAILABLE),
+        _ => answer.with_error_code(refusal),
     }
 }
 

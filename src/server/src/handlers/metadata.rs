@@ -222,7 +222,22 @@ impl Asks<'_> {
     }
 
     fn known(&self, topic: &Topic) -> MetadataResponseTopic {
-        known(self.shard, topic, self.operations(&topic.name))
+        let partition = |index| {
+            let leader = broker_id(leader(self.shard, topic, index));
+            MetadataResponsePartition::default()
+                .with_partition_index(index)
+                .with_leader_id(leader)
+                .with_leader_epoch(self.shard.broker.leader_epoch(topic, index))
+                .with_replica_nodes(vec![leader])
+                .with_isr_nodes(vec![leader])
+        };
+        MetadataResponseTopic::default()
+            .with_error_code(NONE)
+            .with_name(Some(topic_name(&topic.name)))
+            .with_topic_id(topic.id)
+            .with_is_internal(topic.is_internal())
+            .with_partitions((0..topic.partitions).map(partition).collect())
+            .with_topic_authorized_operations(self.operations(&topic.name))
     }
 }
 
@@ -241,25 +256,6 @@ fn broker(node: &Node) -> MetadataResponseBroker {
         .with_host(node.host.clone())
         .with_port(i32::from(node.port))
         .with_rack(node.rack.clone())
-}
-
-fn known(shard: &Shard, topic: &Topic, operations: i32) -> MetadataResponseTopic {
-    let partition = |index| {
-        let leader = broker_id(leader(shard, topic, index));
-        MetadataResponsePartition::default()
-            .with_partition_index(index)
-            .with_leader_id(leader)
-            .with_leader_epoch(shard.broker.leader_epoch(topic, index))
-            .with_replica_nodes(vec![leader])
-            .with_isr_nodes(vec![leader])
-    };
-    MetadataResponseTopic::default()
-        .with_error_code(NONE)
-        .with_name(Some(topic_name(&topic.name)))
-        .with_topic_id(topic.id)
-        .with_is_internal(topic.is_internal())
-        .with_partitions((0..topic.partitions).map(partition).collect())
-        .with_topic_authorized_operations(operations)
 }
 
 #[cfg(test)]
