@@ -8,6 +8,7 @@ use std::fmt;
 use std::future::poll_fn;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
+use std::ops::Deref;
 use std::task::{Context, Poll};
 
 use bytes::{Buf, Bytes};
@@ -216,7 +217,7 @@ impl Stream {
     pub fn poll_write_vectored(
         &self,
         cx: &mut Context<'_>,
-        bufs: &[Bytes],
+        bufs: &[impl Deref<Target = [u8]>],
     ) -> Poll<io::Result<usize>> {
         dispatch!(self, stream => stream.poll_write_vectored(cx, bufs))
     }

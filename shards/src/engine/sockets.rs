@@ -3,9 +3,9 @@
 use std::ffi::c_int;
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
+use std::ops::Deref;
 use std::os::fd::{BorrowedFd, OwnedFd};
 
-use bytes::Bytes;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::net::{
     AddressFamily, SendAncillaryBuffer, SendFlags, SocketFlags, SocketType, ipproto, sockopt,
@@ -85,7 +85,7 @@ impl Descriptor<'_> {
     }
 
     /// Sends as much as there is room for, without waiting.
-    pub(super) fn send(self, bufs: &[Bytes]) -> rustix::io::Result<usize> {
+    pub(super) fn send(self, bufs: &[impl Deref<Target = [u8]>]) -> rustix::io::Result<usize> {
         let bufs = bufs.iter().filter(|buf| !buf.is_empty()).take(SLICES_MAX);
         let slices: SmallVec<[_; SLICES_ON_STACK]> = bufs.map(|buf| IoSlice::new(buf)).collect();
         let flags = SendFlags::NOSIGNAL | SendFlags::DONTWAIT;

@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use bytes::BytesMut;
 use futures_util::FutureExt;
 use tailwater_broker::fetch::HeldReply;
 use tailwater_broker::produce::Produce;
@@ -19,7 +20,6 @@ use tailwater_wire::{
 use crate::admission::Admission;
 use crate::apis::{Api, dispatch};
 use crate::connection::{Begins, Control, Ending, Exchange, Frame, Reply, Service, Transport};
-
 use crate::handlers::{self, sasl_authenticate};
 use crate::limits::LOGIN_MAX;
 use crate::security::{Access, Login, Usage};
@@ -220,8 +220,13 @@ impl Service for Router {
         request.context.client_id = None;
     }
 
-    fn poll_reply(&self, exchange: &mut Exchange<Incoming>, cx: &mut Context<'_>) -> Poll<()> {
-        handlers::produce::poll_reply(&self.shard, exchange, cx)
+    fn poll_reply(
+        &self,
+        exchange: &mut Exchange<Incoming>,
+        cx: &mut Context<'_>,
+        written: &mut BytesMut,
+    ) -> Poll<()> {
+        handlers::produce::poll_reply(&self.shard, exchange, cx, written)
     }
 }
 

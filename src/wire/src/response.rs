@@ -51,7 +51,7 @@ pub(crate) fn by_codec<T: Encodable>(
 const HEADER_BYTES_MAX: usize = 9;
 
 /// Sets the length at the front of an answer of `total_bytes`, the length included.
-pub(crate) fn set_length(buffer: &mut BytesMut, total_bytes: usize) {
+pub(crate) fn set_length(buffer: &mut [u8], total_bytes: usize) {
     let length = i32::try_from(total_bytes - 4).expect("an answer's length fits 31 bits");
     buffer
         .first_chunk_mut::<4>()

@@ -8,12 +8,12 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
+use std::ops::Deref;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, IntoRawFd, OwnedFd};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll};
 
-use bytes::Bytes;
 use futures_util::io::{AsyncRead, AsyncWrite};
 use glommio::net::{TcpListener, TcpStream};
 use rustix::io::Errno;
@@ -160,7 +160,7 @@ impl Stream {
     pub(crate) fn poll_write_vectored(
         &self,
         cx: &mut Context<'_>,
-        bufs: &[Bytes],
+        bufs: &[impl Deref<Target = [u8]>],
     ) -> Poll<io::Result<usize>> {
         match (
             self.descriptor().send(bufs),

@@ -11,11 +11,11 @@ mod in_ring;
 use std::cell::{Cell, RefCell};
 use std::io;
 use std::net::SocketAddr;
+use std::ops::Deref;
 use std::os::fd::{AsFd, OwnedFd};
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
-use bytes::Bytes;
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, Shutdown, SocketFlags, sockopt};
 
@@ -84,7 +84,7 @@ impl Wait {
         &self,
         socket: &Socket,
         cx: &mut Context<'_>,
-        bufs: &[Bytes],
+        bufs: &[impl Deref<Target = [u8]>],
     ) -> Poll<io::Result<usize>> {
         if self.operation.borrow().is_some() {
             ready!(self.poll(socket, cx))?;
@@ -217,7 +217,6 @@ impl Stream {
             socket,
             arrivals: RefCell::default(),
             writes: Wait::default(),
-
             was_large: Cell::new(false),
         })
     }
@@ -286,11 +285,11 @@ impl Stream {
     pub(crate) fn poll_write_vectored(
         &self,
         cx: &mut Context<'_>,
-        bufs: &[Bytes],
+        bufs: &[impl Deref<Target = [u8]>],
     ) -> Poll<io::Result<usize>> {
         if let Some(in_ring) = &self.in_ring {
             ready!(in_ring.poll_flush(cx))?;
-            let count = bufs.iter().map(Bytes::len).sum();
+            let count = bufs.iter().map(|buf| buf.len()).sum();
             let may_be_full = self.was_large.replace(count > SMALL_BYTES_MAX)
                 || self.writes.operation.borrow().is_some();
             if !may_be_full && (1..=SMALL_BYTES_MAX).contains(&count) {

@@ -3,10 +3,9 @@
 use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
+use std::ops::Deref;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-
-use bytes::Bytes;
 
 use super::Shard;
 use crate::sim::net::{ConnId, Side};
@@ -152,7 +151,7 @@ impl Stream {
     pub(crate) fn poll_write_vectored(
         &self,
         cx: &mut Context<'_>,
-        bufs: &[Bytes],
+        bufs: &[impl Deref<Target = [u8]>],
     ) -> Poll<io::Result<usize>> {
         let Socket { shared, conn, side } = &self.socket;
         let Some(first) = bufs.iter().find(|buf| !buf.is_empty()) else {

@@ -32,7 +32,7 @@ pub(crate) enum Begins {
 /// What leaves the connection for one request.
 #[derive(Debug, Default)]
 pub(crate) struct Reply {
-    /// The answer as it goes to the socket; without pieces for a request that has none.
+    /// The answer as it goes to the socket; without pieces for a request that has none, or that overlaps others.
     pub(crate) answer: Encoded,
     /// Held until the answer has left.
     pub(crate) admission: Admission,

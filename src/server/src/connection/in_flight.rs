@@ -53,27 +53,23 @@ impl<R> InFlight<R> {
         self.exchanges.push_back(exchange);
     }
 
-    /// Finds the replies that are ready; pending when the oldest is not.
+    /// Finds the replies that are ready, and gives the first; pending when the oldest is not.
     pub(super) fn poll_ready(
         &mut self,
         mut poll: impl FnMut(&mut Exchange<R>) -> Poll<()>,
-    ) -> Poll<()> {
+    ) -> Poll<&mut Reply> {
         assert_eq!(self.ready, 0, "the replies found before have left");
         while let Some(oldest) = self.exchanges.get_mut(self.ready)
             && poll(oldest).is_ready()
         {
+            let brings_answer = oldest.reply.answer.total_bytes > 0;
+            assert!(self.ready == 0 || !brings_answer, "it began alone");
             self.ready += 1;
         }
         match self.ready {
             0 => Poll::Pending,
-            _ => Poll::Ready(()),
+            _ => Poll::Ready(&mut self.exchanges[0].reply),
         }
-    }
-
-    /// The replies that were found, oldest first.
-    pub(super) fn replies(&mut self) -> impl ExactSizeIterator<Item = &mut Reply> {
-        let ready = self.exchanges.iter_mut().take(self.ready);
-        ready.map(|exchange| &mut exchange.reply)
     }
 
     /// Takes out the oldest of these, once all of them have left.

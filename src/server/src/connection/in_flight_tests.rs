@@ -14,8 +14,10 @@ fn answered(in_flight: &mut InFlight<usize>, durable: &[usize]) -> Vec<usize> {
         true => Poll::Ready(()),
         false => Poll::Pending,
     });
-    assert_eq!(polled.is_ready(), in_flight.replies().len() > 0);
-    std::iter::from_fn(|| Some(in_flight.pop_answered()?.request)).collect()
+    let is_ready = polled.is_ready();
+    let left: Vec<_> = std::iter::from_fn(|| Some(in_flight.pop_answered()?.request)).collect();
+    assert_eq!(is_ready, !left.is_empty());
+    left
 }
 
 #[test]

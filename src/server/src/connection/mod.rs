@@ -22,6 +22,7 @@ use std::future::{Future, poll_fn};
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
+use bytes::BytesMut;
 use futures_util::future::{FutureExt, LocalBoxFuture};
 use tailwater_shards::{Counter, Sleep, count, now, poll_max, sleep_until, wake_after_io};
 use tailwater_wire::WireError;
@@ -58,8 +59,14 @@ pub(crate) trait Service {
     /// The rest of an ordered stage that [`Self::begin`] has not ended.
     fn finish_ordering(&self, exchange: &mut Exchange<Self::Request>) -> impl Future<Output = ()>;
 
-    /// Ready when a request whose ordered stage is over has its reply.
-    fn poll_reply(&self, exchange: &mut Exchange<Self::Request>, cx: &mut Context<'_>) -> Poll<()>;
+    /// Ready when a request whose ordered stage is over has its reply. One that overlaps others adds its answer to
+    /// `written` then; any other has it in its [`Reply`].
+    fn poll_reply(
+        &self,
+        exchange: &mut Exchange<Self::Request>,
+        cx: &mut Context<'_>,
+        written: &mut BytesMut,
+    ) -> Poll<()>;
 }
 
 /// Why a connection ended.
@@ -109,6 +116,7 @@ pub(crate) async fn serve<S: Service>(
         next: None,
         ordered: Ordered::Idle,
         in_flight: InFlight::default(),
+        written: BytesMut::new(),
         unsent: None,
         ending: None,
         may_read: true,
@@ -126,6 +134,8 @@ struct Connection<'a, S: Service> {
     next: Option<Frame>,
     ordered: Ordered<'a, S::Request>,
     in_flight: InFlight<S::Request>,
+    /// Where answers are written that leave together. Empty between polls.
+    written: BytesMut,
     /// What the socket has not taken of the replies that are ready.
     unsent: Option<Box<Unsent>>,
     /// Why no further frame is read.
@@ -320,10 +330,10 @@ impl<S: Service> Connection<'_, S> {
     fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Ending>> {
         while !self.in_flight.is_empty() {
             if self.unsent.is_none() {
-                let poll = |exchange: &mut _| self.service.poll_reply(exchange, cx);
-                ready!(self.in_flight.poll_ready(poll));
-                let replies = self.in_flight.replies();
-                self.unsent = send::send(cx, self.transport, &self.control.holding, replies);
+                let (written, holding) = (&mut self.written, &self.control.holding);
+                let poll = |exchange: &mut _| self.service.poll_reply(exchange, cx, written);
+                let first = ready!(self.in_flight.poll_ready(poll));
+                self.unsent = send::send(cx, self.transport, holding, first, written);
             }
             if let Some(unsent) = &mut self.unsent {
                 ready!(unsent.poll(cx, self.transport))?;

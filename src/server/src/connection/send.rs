@@ -5,7 +5,7 @@ use std::io;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
-use bytes::{Buf, Bytes};
+use bytes::{Buf, Bytes, BytesMut};
 use futures_util::FutureExt;
 use tailwater_shards::{Counter, Sleep, count, now, sleep_until};
 
@@ -16,6 +16,9 @@ use crate::limits::{SEND_STEP_BYTES, SEND_STEP_MAX};
 /// Slices that one write takes at most.
 const SLICES_MAX: usize = 256;
 
+/// Room for written answers that a connection keeps for the next ones: five of one partition each fit.
+const WRITTEN_BYTES_KEPT: usize = 512;
+
 /// Why replies could not be sent.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SendError {
@@ -25,30 +28,36 @@ pub(crate) enum SendError {
     Io(#[from] io::Error),
 }
 
-/// Begins to send replies, in order; what is left of them. Mostly there is one, and the socket takes it whole.
-pub(super) fn send<'a>(
+/// Begins to send the replies that are ready, and gives what is left of them: the answer that the first one brings,
+/// then those that were `written`, which is empty afterwards. Mostly there is one of the two, and the socket takes it whole.
+pub(super) fn send(
     cx: &mut Context<'_>,
     transport: &Transport,
     holding: &Rc<Holding>,
-    mut replies: impl ExactSizeIterator<Item = &'a mut Reply>,
+    first: &mut Reply,
+    written: &mut BytesMut,
 ) -> Option<Box<Unsent>> {
-    let first = replies.next()?;
-    let mut sent = 0;
+    let polled = match (&first.answer.pieces[..], &written[..]) {
+        ([], []) => return None,
+        ([], answers) => transport.poll_write(cx, &[answers]),
+        (pieces, []) if pieces.len() <= SLICES_MAX => transport.poll_write(cx, pieces),
+        _ => Poll::Pending,
+    };
     // What goes wrong here goes wrong again, and is told then.
-    if replies.len() == 0
-        && (1..=SLICES_MAX).contains(&first.answer.pieces.len())
-        && let Poll::Ready(Ok(count)) = transport.poll_write(cx, &first.answer.pieces)
-    {
-        sent = count;
-    }
-    if replies.len() == 0 && sent == first.answer.total_bytes {
+    let sent = match polled {
+        Poll::Ready(Ok(count)) => count,
+        Poll::Ready(Err(_)) | Poll::Pending => 0,
+    };
+    if sent == first.answer.total_bytes + written.len() {
+        written.clear();
+        if written.capacity() > WRITTEN_BYTES_KEPT {
+            *written = BytesMut::new();
+        }
         return None;
     }
     let admission = std::mem::take(&mut first.admission);
-    let pieces = [first]
-        .into_iter()
-        .chain(replies)
-        .flat_map(|reply| reply.answer.pieces.drain(..));
+    let pieces = first.answer.pieces.drain(..);
+    let pieces = pieces.chain([std::mem::take(written).freeze()]);
     let mut unsent = Box::new(Unsent {
         pieces: pieces.filter(|piece| !piece.is_empty()).collect(),
         sent: 0,

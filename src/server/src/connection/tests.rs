@@ -111,10 +111,16 @@ impl Service for Scripted {
         }
     }
 
-    fn poll_reply(&self, exchange: &mut Exchange<Scripting>, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll_reply(
+        &self,
+        exchange: &mut Exchange<Scripting>,
+        cx: &mut Context<'_>,
+        written: &mut BytesMut,
+    ) -> Poll<()> {
         if exchange.overlaps() {
             ready!(exchange.request.released.poll_unpin(cx));
             self.0.note("durable", exchange.request.id);
+            written.extend(std::mem::take(&mut exchange.reply.answer).pieces);
         }
         exchange.request.charge = None;
         Poll::Ready(())
@@ -224,6 +230,32 @@ fn replies_leave_in_request_order() {
         });
         assert_eq!(simulation.run_until_done(&client), [1, 2, 3]);
     }
+}
+
+#[test]
+fn written_answers_leave_behind_the_answer_of_a_request_that_began_alone() {
+    let mut simulation = Simulation::new(1);
+    let script = Rc::<Script>::default();
+    // The first answer fills the socket, so that those behind it are ready together.
+    script.answer_bytes.set(1 << 20);
+    let client = run(&mut simulation, &script, |stream, script, _| async move {
+        (2..=4).for_each(|id| script.release(id));
+        send(
+            &stream,
+            &[(b'O', 1), (b'P', 2), (b'P', 3), (b'P', 4), (b'O', 5)],
+        )
+        .await;
+        settle().await;
+        let mut all = vec![0; 5 << 20];
+        let mut read = 0;
+        while read < all.len() {
+            read += stream.read(&mut all[read..]).await.unwrap();
+        }
+        all.chunks(1 << 20)
+            .map(|answer| answer[0])
+            .collect::<Vec<_>>()
+    });
+    assert_eq!(simulation.run_until_done(&client), [1, 2, 3, 4, 5]);
 }
 
 #[test]

@@ -4,9 +4,9 @@
 
 use std::cell::Cell;
 use std::io;
+use std::ops::Deref;
 use std::task::{Context, Poll};
 
-use bytes::Bytes;
 use tailwater_shards::Stream;
 
 use crate::limits::LAG_BYTES;
@@ -63,7 +63,7 @@ impl Transport {
     pub(crate) fn poll_write(
         &self,
         cx: &mut Context<'_>,
-        pieces: &[Bytes],
+        pieces: &[impl Deref<Target = [u8]>],
     ) -> Poll<io::Result<usize>> {
         let polled = match &self.tls {
             None => self.stream.poll_write_vectored(cx, pieces),
@@ -128,7 +128,7 @@ mod tests {
             let stream = listener.accept().await.unwrap().into_stream().unwrap();
             let (transport, peer) = (Transport::new(stream, None), peer.await.unwrap().unwrap());
             assert!(!transport.lags());
-            let piece = [Bytes::from(vec![0; LAG_BYTES])];
+            let piece = [vec![0; LAG_BYTES]];
             let fill =
                 async { while poll_fn(|cx| transport.poll_write(cx, &piece)).await.is_ok() {} };
             let filled = timeout(Duration::from_millis(100), fill).await;

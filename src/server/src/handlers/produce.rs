@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use bytes::BytesMut;
 use tailwater_broker::error_code::{NONE, NOT_LEADER_OR_FOLLOWER};
 use tailwater_broker::metadata::TopicTarget;
 use tailwater_broker::produce::{PartOutcome, Produce, ProduceTerms};
@@ -14,7 +15,7 @@ use tailwater_security::{Operation, QuotaKey};
 use tailwater_wire::produce::{
     CurrentLeader, ProduceAnswer, ProducePartitionResponse, ProduceRequest, RecordError,
 };
-use tailwater_wire::{Encoded, Request, RequestHeader, TopicRef};
+use tailwater_wire::{Request, TopicRef};
 
 use super::common::{current_leader, endpoints, milliseconds, text};
 use crate::connection::Exchange;
@@ -69,11 +70,12 @@ pub(crate) fn begin(shard: &Shard, incoming: &mut Incoming) -> bool {
     produce.try_submit()
 }
 
-/// Ready when a produce has its reply. Any other request has had its own since its ordered stage.
+/// Ready when a produce has added its answer to `written`. Any other request has had its reply since its ordered stage.
 pub(crate) fn poll_reply(
     shard: &Shard,
     exchange: &mut Exchange<Incoming>,
     cx: &mut Context<'_>,
+    written: &mut BytesMut,
 ) -> Poll<()> {
     let (incoming, reply) = (&mut exchange.request, &mut exchange.reply);
     let (Some(Request::Produce(request)), Some(produce)) = (&incoming.body, &mut incoming.produce)
@@ -88,7 +90,10 @@ pub(crate) fn poll_reply(
     match request.acks {
         // Such a producer reads no answer: it learns of an error by losing its connection.
         0 => reply.then_close = produce.outcomes().any(Result::is_err),
-        _ => reply.answer = answer(shard, &context.header, request, produce, wait_ms),
+        _ => {
+            let answer = ProduceAnswer::new(written, &context.header, request.topics.len());
+            write(shard, answer, request, produce, wait_ms);
+        }
     }
     // What the frame's charge stood for goes with it: the reply may wait long for its reader.
     context.client_id = None;
@@ -126,16 +131,15 @@ fn about(shard: &Shard, request: &ProduceRequest) -> String {
     }
 }
 
-fn answer(
+fn write(
     shard: &Shard,
-    header: &RequestHeader,
+    mut answer: ProduceAnswer<'_>,
     request: &ProduceRequest,
     produce: &Produce,
     wait_ms: i32,
-) -> Encoded {
+) {
     let mut parts = produce.outcomes();
     let mut leaders = Vec::new();
-    let mut answer = ProduceAnswer::new(header, request.topics.len());
     for topic in &request.topics {
         let partitions = topic.partitions.iter().map(|asked| {
             let part = parts.next().expect("the broker answers each part");
@@ -149,11 +153,10 @@ fn answer(
         parts.next().is_none(),
         "the broker answers nothing but the parts"
     );
-    let endpoints = match leaders.is_empty() {
-        true => Vec::new(),
-        false => endpoints(&shard.identity, leaders.iter()),
-    };
-    answer.end(wait_ms, &endpoints)
+    match leaders.is_empty() {
+        true => answer.end(wait_ms, &[]),
+        false => answer.end(wait_ms, &endpoints(&shard.identity, leaders.iter())),
+    }
 }
 
 fn partition(

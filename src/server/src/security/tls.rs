@@ -10,6 +10,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::io;
+use std::ops::Deref;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -225,12 +226,12 @@ impl Records {
     /// Encrypts up to `step` bytes of `pieces`: how many, and what to send.
     fn encrypt(
         &mut self,
-        pieces: &[Bytes],
+        pieces: &[impl Deref<Target = [u8]>],
         step: usize,
         gathered: &mut Vec<u8>,
         text: &mut Vec<u8>,
     ) -> io::Result<(usize, Vec<u8>)> {
-        let total: usize = pieces.iter().map(Bytes::len).sum();
+        let total: usize = pieces.iter().map(|piece| piece.len()).sum();
         let total = total.min(step);
         let mut begun = std::mem::take(&mut self.begun);
         // Whatever TLS itself has to say goes first.
@@ -430,7 +431,7 @@ impl Tls {
         &self,
         stream: &Stream,
         cx: &mut Context<'_>,
-        pieces: &[Bytes],
+        pieces: &[impl Deref<Target = [u8]>],
     ) -> Poll<io::Result<usize>> {
         let mut inner = self.inner.borrow_mut();
         let inner = &mut *inner;

@@ -10,7 +10,7 @@ use crate::header::RequestHeader;
 use crate::primitives::{
     Lengths, NodeEndpoint, TopicRef, Write, put_current_leader, put_node_endpoints,
 };
-use crate::response::Encoded;
+use crate::response::{Encoded, set_length};
 
 /// A produce answer. What a version cannot carry is left out of it.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -87,29 +87,30 @@ pub struct CurrentLeader {
     pub leader_epoch: i32,
 }
 
-/// Room that a partition's fixed fields and tags take at most.
-const PARTITION_BYTES: usize = 64;
-
-/// Room for the header, counts, tags and a topic's name.
-const TOPIC_BYTES: usize = 64;
+/// Room for the answer of one partition, so that a new buffer seldom has to grow.
+const ANSWER_BYTES_USUAL: usize = 128;
 
 /// A produce answer that is written as its request is walked.
 #[derive(Debug)]
-pub struct ProduceAnswer {
-    buffer: BytesMut,
+pub struct ProduceAnswer<'a> {
+    buffer: &'a mut BytesMut,
+    /// Where in the buffer it begins.
+    begin: usize,
     version: i16,
     lengths: Lengths,
 }
 
-impl ProduceAnswer {
-    /// Begins the answer to the request of `header`, with so many topics.
-    pub fn new(header: &RequestHeader, topics: usize) -> Self {
-        let mut buffer = BytesMut::with_capacity(TOPIC_BYTES + TOPIC_BYTES + PARTITION_BYTES);
-        header.begin_answer(&mut buffer);
-        let lengths = Lengths::of(header.version >= 9);
+impl<'a> ProduceAnswer<'a> {
+    /// Begins the answer to the request of `header`, with so many topics, behind what `buffer` has.
+    #[inline]
+    pub fn new(buffer: &'a mut BytesMut, header: &RequestHeader, topics: usize) -> Self {
+        let (begin, lengths) = (buffer.len(), Lengths::of(header.version >= 9));
+        buffer.reserve(ANSWER_BYTES_USUAL);
+        header.begin_answer(buffer);
         buffer.put_count(lengths, topics);
         Self {
             buffer,
+            begin,
             version: header.version,
             lengths,
         }
@@ -121,8 +122,7 @@ impl ProduceAnswer {
         topic: &TopicRef,
         partitions: impl ExactSizeIterator<Item = impl Borrow<ProducePartitionResponse>>,
     ) {
-        let (buffer, lengths) = (&mut self.buffer, self.lengths);
-        buffer.reserve(TOPIC_BYTES + partitions.len() * PARTITION_BYTES);
+        let (buffer, lengths) = (&mut *self.buffer, self.lengths);
         buffer.put_topic(lengths, self.version >= TOPIC_IDS_FROM, topic.into());
         buffer.put_count(lengths, partitions.len());
         for partition in partitions {
@@ -132,30 +132,35 @@ impl ProduceAnswer {
     }
 
     /// Ends it with where the brokers are that are named in `current_leader` (from version 10 on).
-    pub fn end(mut self, throttle_time_ms: i32, node_endpoints: &[NodeEndpoint]) -> Encoded {
+    #[inline]
+    pub fn end(self, throttle_time_ms: i32, node_endpoints: &[NodeEndpoint]) {
         self.buffer.put_i32(throttle_time_ms);
         if self.version >= 10 && !node_endpoints.is_empty() {
             self.buffer.put_varint(1);
-            put_node_endpoints(&mut self.buffer, node_endpoints);
+            put_node_endpoints(self.buffer, node_endpoints);
         } else {
             self.buffer.put_no_tags(self.lengths);
         }
-        Encoded::one(self.buffer)
+        let (_, answer) = self.buffer.split_at_mut(self.begin);
+        set_length(answer, answer.len());
     }
 }
 
 impl ProduceResponse {
     /// The length, the header and the body.
     pub(crate) fn encode(&self, header: &RequestHeader) -> Encoded {
-        let mut answer = ProduceAnswer::new(header, self.topics.len());
+        let mut buffer = BytesMut::new();
+        let mut answer = ProduceAnswer::new(&mut buffer, header, self.topics.len());
         for topic in &self.topics {
             answer.topic(&topic.topic, topic.partitions.iter());
         }
-        answer.end(self.throttle_time_ms, &self.node_endpoints)
+        answer.end(self.throttle_time_ms, &self.node_endpoints);
+        Encoded::one(buffer)
     }
 }
 
 impl ProducePartitionResponse {
+    #[inline]
     fn put(&self, buffer: &mut BytesMut, version: i16, lengths: Lengths) {
         let mut fixed = [0; 22];
         let mut fields = &mut fixed[..];

@@ -8,6 +8,7 @@
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::io;
+use std::ops::Deref;
 use std::os::fd::{AsRawFd, RawFd};
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
@@ -115,7 +116,7 @@ impl InRing {
     }
 
     /// Sends a copy with the next enter. Only after a flush.
-    pub(super) fn send(self: &Rc<Self>, bufs: &[Bytes], count: usize) {
+    pub(super) fn send(self: &Rc<Self>, bufs: &[impl Deref<Target = [u8]>], count: usize) {
         assert!(
             self.send.step.replace(Step::InRing) == Step::Idle,
             "one send at a time"
