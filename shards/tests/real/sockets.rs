@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tailwater_shards::{self as shards, Accepted, Listener, ShardId, Shutdown, Stream};
 
-use super::support::on_shards;
+use super::support::{forbid, on_shards};
 
 pub(crate) const ANY_PORT: SocketAddr =
     SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
@@ -363,4 +363,28 @@ fn more_arrivals_at_once_than_a_ring_has_buffers_are_all_read() {
         }
     })
     .unwrap();
+}
+
+#[test]
+fn all_bytes_move_where_the_kernel_refuses_a_ring_its_buffers() {
+    const IORING_REGISTER_PBUF_RING: u32 = 22;
+    let refused = std::thread::spawn(|| {
+        forbid(
+            libc::SYS_io_uring_register,
+            Some(IORING_REGISTER_PBUF_RING),
+            libc::ENOMEM,
+        );
+        on_shards(1, |_| async {
+            let (client, server) = pair().await;
+            let reader = shards::spawn("reader", async move {
+                poll_fn(|cx| server.poll_received(cx)).await.unwrap()
+            });
+            write(&client, b"small").await.unwrap();
+            assert_eq!(reader.await.unwrap(), None, "no ring has received it");
+        })
+        .unwrap();
+        small_writes_that_fill_the_socket_arrive_though_the_writer_never_comes_back();
+        more_arrivals_at_once_than_a_ring_has_buffers_are_all_read();
+    });
+    refused.join().unwrap();
 }

@@ -78,21 +78,29 @@ pub(crate) fn is_empty(dir: &Path) -> bool {
 /// Answers io_uring_setup with `errno` on this thread and those it starts, as a container's
 /// seccomp profile does.
 pub(crate) fn forbid_io_uring(errno: i32) {
+    forbid(libc::SYS_io_uring_setup, None, errno);
+}
+
+/// The same for any system call, or only where it has that second argument.
+pub(crate) fn forbid(call: libc::c_long, second: Option<u32>, errno: i32) {
+    // Where the kernel shows a filter the lower half of it.
+    const SECOND_AT: u32 = 24;
     let statement = |code: u32, value: u32| libc::sock_filter {
         code: code as u16,
         jt: 0,
         jf: 0,
         k: value,
     };
+    let load = |at| statement(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, at);
+    let skip_unless = |value, jf| libc::sock_filter {
+        jf,
+        ..statement(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, value)
+    };
     let mut program = [
-        statement(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0),
-        libc::sock_filter {
-            jf: 1,
-            ..statement(
-                libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K,
-                libc::SYS_io_uring_setup as u32,
-            )
-        },
+        load(0),
+        skip_unless(call as u32, 3),
+        load(SECOND_AT),
+        skip_unless(second.unwrap_or(0), second.is_some().into()),
         statement(
             libc::BPF_RET | libc::BPF_K,
             libc::SECCOMP_RET_ERRNO | errno as u32,

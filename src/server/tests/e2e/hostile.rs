@@ -223,3 +223,11 @@ fn a_fetch_that_waits_holds_no_memory_that_other_frames_want() {
         );
     });
 }
+
+#[test]
+fn a_client_whose_name_is_no_utf8_is_answered() {
+    let mut cluster = Cluster::start(1, config(1));
+    let api_versions = b"\0\0\0\x0c\0\x12\0\0\0\0\0\x07\0\x02\xff\xfe";
+    let answer = answer_to(&mut cluster, api_versions.to_vec()).expect("an answer");
+    assert_eq!(answer[..6], [0, 0, 0, 7, 0, 0]);
+}
