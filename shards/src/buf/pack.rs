@@ -19,6 +19,10 @@ use super::home::HomeRef;
 /// the next did not fit, is less than that.
 const PART_DIVISOR: usize = 4;
 
+/// Up to this length the C library copies with vector instructions, beyond it with `rep movsb`. That is no quicker
+/// from memory just written, and valgrind counts each of its bytes: docs/decisions/small-requests.md.
+const COPY_STEP_BYTES: usize = 2048;
+
 /// Copies of small things, in chunks of one size.
 pub struct Pack {
     chunk_bytes: usize,
@@ -94,7 +98,9 @@ impl Pack {
         let open = self.open.take().filter(has_room);
         let is_first = open.is_none();
         let mut chunk = open.unwrap_or_else(|| Chunk::new(self.chunk_bytes));
-        chunk.rest.extend_from_slice(bytes);
+        for step in bytes.chunks(COPY_STEP_BYTES) {
+            chunk.rest.extend_from_slice(step);
+        }
         let part = Part {
             _loan: Arc::clone(&chunk.loan),
             bytes: chunk.rest.split().freeze(),
