@@ -178,7 +178,12 @@ impl Start {
             storage.room().await;
             let body = batch(number);
             let header = BatchHeader::parse(&body).expect("our own");
-            let Ok(appended) = log.append(body, &header, Sync::Durable) else {
+            let Ok(appended) = log.append(
+                body,
+                &header,
+                Sync::Durable,
+                tailwater_shards::wall_clock_ms(),
+            ) else {
                 break;
             };
             storage

@@ -91,10 +91,10 @@ impl Work {
     }
 
     /// For the shard itself only: a poll has done something, for so long.
-    pub(crate) fn add(&self, shard: ShardId, worked: Duration) {
+    pub(crate) fn add(&self, shard: ShardId, worked_nanos: u64) {
         let cell = &self.row(shard).nanos;
         let before = cell.load(Ordering::Relaxed);
-        cell.store(before.wrapping_add(nanos(worked)), Ordering::Relaxed);
+        cell.store(before.wrapping_add(worked_nanos), Ordering::Relaxed);
     }
 
     /// For how long the shard has worked since it began.
@@ -169,8 +169,8 @@ mod tests {
     fn a_spinning_shard_has_worked_as_long_as_it_says() {
         let work = Work::new(2, Poll::Spin);
         work.begin(ME);
-        work.add(ME, Duration::from_micros(3));
-        work.add(ME, Duration::from_micros(4));
+        work.add(ME, 3_000);
+        work.add(ME, 4_000);
         assert_eq!(work.of_shard(ME), Duration::from_micros(7));
         work.end(ME);
         assert_eq!(work.of_shard(ME), Duration::from_micros(7));

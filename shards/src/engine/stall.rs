@@ -110,7 +110,7 @@ impl StallWatch {
     /// The shard has worked for so long.
     pub(super) fn worked(&self, nanos: u64) {
         if let Some(work) = &self.work {
-            work.add(crate::context::shard(), Duration::from_nanos(nanos));
+            work.add(crate::context::shard(), nanos);
         }
     }
 

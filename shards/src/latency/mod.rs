@@ -87,10 +87,10 @@ pub struct StageTimes {
 
 impl StageTimes {
     /// The request was that long in the stage; what it was there before counts too.
+    #[inline]
     pub fn add(&mut self, stage: Stage, nanos: u64) {
-        let cell = &mut self.nanos[stage as usize];
-        *cell = cell.saturating_add(nanos);
-        self.total = self.total.saturating_add(nanos);
+        self.nanos[stage as usize] += nanos;
+        self.total += nanos;
         self.passed |= 1 << stage as usize;
     }
 

@@ -286,7 +286,7 @@ impl Partition {
         let batch = end.marker.batch(end.producer_id, end.epoch, now_ms);
         let header = BatchHeader::parse(&batch).expect("it was just built");
         let bytes = batch.len();
-        let appended = self.log.append(batch, &header, Sync::Durable)?;
+        let appended = self.log.append(batch, &header, Sync::Durable, now_ms)?;
         let offset = appended.base_offset;
         let aborted = self.producers.borrow_mut().end(*end, offset, now_ms);
         if let Some(aborted) = aborted {

@@ -125,11 +125,10 @@ struct Way {
 impl Way {
     /// In that stage until then, if it was passed at all.
     fn until(&mut self, stage: Stage, stamp: u64) {
-        if stamp > self.at {
-            self.times.add(stage, stamp - self.at);
-            self.at = stamp;
-        } else if stamp > 0 {
-            self.times.add(stage, 0);
+        if stamp > 0 {
+            let at = stamp.max(self.at);
+            self.times
+                .add(stage, at - std::mem::replace(&mut self.at, at));
         }
     }
 

@@ -329,7 +329,8 @@ impl<M: Hosted> Runtime<M> {
             tracing::debug!(partition = %self.partition.name(), %error, "not in service");
             return Err(StorageError::ShuttingDown);
         }
-        let appended = self.partition.log().append(batch, &header, Sync::Durable)?;
+        let log = self.partition.log();
+        let appended = log.append(batch, &header, Sync::Durable, wall_clock_ms())?;
         if transaction.is_some() {
             self.partition.note_producer(&header, appended.base_offset);
         }

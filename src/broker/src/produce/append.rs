@@ -262,7 +262,12 @@ fn append_new(
     let bytes = checked.batch.len();
     let appended = partition
         .log()
-        .append(std::mem::take(&mut checked.batch), &checked.header, sync)
+        .append(
+            std::mem::take(&mut checked.batch),
+            &checked.header,
+            sync,
+            now_ms,
+        )
         .map_err(|error| {
             if matches!(error, StorageError::DiskFull) {
                 partition.producers().refused(&checked.header);

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tailwater_record::BatchHeader;
-use tailwater_shards::wall_clock_ms;
 
 use super::{Appended, Contents, Log, Sync};
 use crate::config::LogConfig;
@@ -19,7 +18,7 @@ const SEGMENT_BYTES_MAX: u64 = u32::MAX as u64;
 impl Log {
     /// Appends one validated batch: gives it its offsets and its place in the order. Its base
     /// offset and leader epoch are patched when it is copied into its commit, so `batch` is kept
-    /// until then.
+    /// until then. `now_ms` is the time of the append, in Unix ms.
     ///
     /// # Errors
     /// A full disk, a log that is dropped or out of service, a batch that no WAL file holds.
@@ -31,12 +30,13 @@ impl Log {
         batch: Bytes,
         header: &BatchHeader,
         sync: Sync,
+        now_ms: i64,
     ) -> Result<Appended, StorageError> {
         let stamp = Stamp {
             base_offset: self.inner.appended.get(),
             epoch: self.inner.leader_epoch.get(),
         };
-        self.append_stamped(batch, header, stamp, sync)
+        self.append_stamped(batch, header, stamp, sync, now_ms)
     }
 
     /// Appends a batch at an offset that is not below the end.
@@ -47,6 +47,7 @@ impl Log {
         header: &BatchHeader,
         stamp: Stamp,
         sync: Sync,
+        now_ms: i64,
     ) -> Result<Appended, StorageError> {
         assert_eq!(
             header.total_bytes(),
@@ -74,7 +75,7 @@ impl Log {
             shared.set_full(true);
             return Err(disk_full());
         }
-        let span = self.place(header, stamp, len);
+        let span = self.place(header, stamp, len, now_ms);
         let cached = match sync {
             Sync::Durable => None,
             Sync::Cached => Some(self.cache_delay(len)),
@@ -104,11 +105,10 @@ impl Log {
     }
 
     /// Decides the batch's place in a segment.
-    fn place(&self, header: &BatchHeader, stamp: Stamp, len: u64) -> Span {
+    fn place(&self, header: &BatchHeader, stamp: Stamp, len: u64, now_ms: i64) -> Span {
         let timeline = self.timeline();
         let base = self.inner.appended.get();
         let end = stamp.base_offset + i64::from(header.last_offset_delta) + 1;
-        let now_ms = wall_clock_ms();
         let mut state = self.inner.state.borrow_mut();
         state.epochs.begin(stamp.epoch, stamp.base_offset);
         let config = self.inner.config.borrow();

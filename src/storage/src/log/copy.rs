@@ -28,7 +28,8 @@ impl Log {
         };
         self.check_follows(stamp)?;
         let end = self.inner.appended.get();
-        let appended = self.append_stamped(batch, header, stamp, Sync::Durable)?;
+        let now_ms = tailwater_shards::wall_clock_ms();
+        let appended = self.append_stamped(batch, header, stamp, Sync::Durable, now_ms)?;
         self.learn_epoch(stamp.epoch);
         if stamp.base_offset > end {
             self.inner.gaps_upto.set(stamp.base_offset);

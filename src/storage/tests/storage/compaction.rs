@@ -249,7 +249,12 @@ fn append(model: &Rc<RefCell<Model>>, storage: &Storage, log: &Log) {
     }
     let body = builder.build();
     let header = BatchHeader::parse(&body).unwrap();
-    let appended = match log.append(body, &header, Sync::Durable) {
+    let appended = match log.append(
+        body,
+        &header,
+        Sync::Durable,
+        tailwater_shards::wall_clock_ms(),
+    ) {
         Ok(appended) => appended,
         Err(StorageError::DiskFull) => return,
         Err(error) => panic!("{error}"),

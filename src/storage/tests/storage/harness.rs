@@ -432,7 +432,7 @@ pub fn append(model: &Rc<RefCell<Model>>, storage: &Storage, log: &Log, value_by
     } else {
         Sync::Durable
     };
-    let appended = match log.append(body, &header, sync) {
+    let appended = match log.append(body, &header, sync, tailwater_shards::wall_clock_ms()) {
         Ok(appended) => appended,
         Err(StorageError::DiskFull) => return,
         Err(error) => panic!("{error}"),

@@ -191,7 +191,7 @@ pub fn one(bytes: usize, timestamp: i64) -> Bytes {
 
 pub fn append(log: &Log, batch: Bytes, sync: Sync) -> Result<Appended, StorageError> {
     let header = BatchHeader::parse(&batch).unwrap();
-    log.append(batch, &header, sync)
+    log.append(batch, &header, sync, tailwater_shards::wall_clock_ms())
 }
 
 /// Appends so many batches of so many bytes each, durably, with room awaited.
