@@ -5,23 +5,20 @@
 //!
 //! The budget is the device's, so each shard gets an equal part of it, at least 1.
 //! Commits are never held back: they are bounded by `commits_in_flight_max` above. While there are some,
-//! reads of old data go one at a time: what the device has been given before a commit is done before it.
+//! reads of old data go one at a time, and between them: see [`gaps`].
 //!
 //! Of its part the background may be left a share, by [`set_background_share`]: see [`pace`].
 
+mod gaps;
 mod pace;
 
 use std::cell::Cell;
-use std::time::Duration;
 
+use gaps::{Gaps, UnderWay};
 use pace::{Pace, Paced};
 
 use crate::context;
 use crate::sync::{Permit, Semaphore};
-use crate::time::{Instant, now};
-
-/// After so long without a commit nobody is taken to wait for one.
-const QUIET: Duration = Duration::from_secs(1);
 
 /// Who a file operation is for.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -158,6 +155,7 @@ pub fn io_stats() -> IoStats {
 /// An operation that may go on; it is over when this is dropped.
 pub(crate) struct Admitted<'a> {
     _paced: Option<Paced<'a>>,
+    _under_way: Option<UnderWay<'a>>,
     _permit: Option<Permit>,
 }
 
@@ -165,8 +163,7 @@ pub(crate) struct Admitted<'a> {
 pub(crate) struct ClassBudget {
     limits: [Option<Semaphore>; IoClass::ALL.len()],
     paces: [Pace; IoClass::ALL.len()],
-    /// When the last commit began.
-    committed: Cell<Option<Instant>>,
+    gaps: Gaps,
     /// The background's, in thousandths.
     share: Cell<u32>,
     is_freeing: Cell<bool>,
@@ -181,7 +178,7 @@ impl ClassBudget {
                 Some(Semaphore::new((device / u64::from(shard_count)).max(1)))
             }),
             paces: Default::default(),
-            committed: Cell::new(None),
+            gaps: Gaps::default(),
             share: Cell::new(FULL_SHARE),
             is_freeing: Cell::new(false),
             stats: std::cell::RefCell::default(),
@@ -190,26 +187,25 @@ impl ClassBudget {
 
     /// Waits until the class may have one more operation in flight.
     pub(crate) async fn admit(&self, class: IoClass) -> Admitted<'_> {
-        if class == IoClass::Commit {
-            self.committed.set(Some(now()));
-        }
         let permit = match &self.limits[class.index()] {
             None => None,
-            Some(limit) if class == IoClass::ColdRead && self.is_committing() => {
+            Some(limit) if class == IoClass::ColdRead && self.gaps.has_commits() => {
                 Some(limit.acquire(limit.total()).await)
             }
             Some(limit) => Some(limit.acquire(1).await),
         };
         let pace = &self.paces[class.index()];
+        let paced = pace.begin(|| self.share_of(class)).await;
+        let under_way = match class {
+            IoClass::Commit => Some(self.gaps.commit()),
+            IoClass::ColdRead => Some(self.gaps.read().await),
+            _ => None,
+        };
         Admitted {
-            _paced: pace.begin(|| self.share_of(class)).await,
+            _paced: paced,
+            _under_way: under_way,
             _permit: permit,
         }
-    }
-
-    fn is_committing(&self) -> bool {
-        let committed = self.committed.get();
-        committed.is_some_and(|committed| now() - committed < QUIET)
     }
 
     fn share_of(&self, class: IoClass) -> u32 {
@@ -230,11 +226,35 @@ impl ClassBudget {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use futures_util::FutureExt;
+    use futures_util::future::join;
 
     use super::*;
     use crate::sim::Simulation;
-    use crate::sleep;
+    use crate::{now, sleep};
+
+    #[test]
+    fn a_read_of_old_data_waits_for_a_gap_between_commits_as_long_as_the_last_one_took() {
+        Simulation::new(1).run(async {
+            let (budget, ms) = (ClassBudget::new(1), Duration::from_millis);
+            // For how long it had to wait.
+            let operation = async |class, takes| {
+                let asked = now();
+                let _admitted = budget.admit(class).await;
+                let waited = now() - asked;
+                sleep(takes).await;
+                waited.as_millis()
+            };
+            for (read_takes, commit_takes, waits) in [(4, 2, 2), (4, 50, 4), (30, 50, 10)] {
+                assert_eq!(operation(IoClass::ColdRead, ms(read_takes)).await, 0);
+                let commit = operation(IoClass::Commit, ms(commit_takes));
+                let read = operation(IoClass::ColdRead, ms(1));
+                assert_eq!(join(commit, read).await, (0, waits));
+            }
+        });
+    }
 
     #[test]
     fn reads_of_old_data_go_one_at_a_time_while_there_are_commits() {
@@ -249,7 +269,7 @@ mod tests {
             assert!(first.is_some() && begins().is_none());
             drop(first);
             assert!(begins().is_some(), "the next one has its turn");
-            sleep(QUIET).await;
+            sleep(gaps::QUIET).await;
             let both = (begins(), begins());
             assert!(both.0.is_some() && both.1.is_some());
         });
