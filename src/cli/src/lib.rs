@@ -117,11 +117,7 @@ fn serve(
     let playground = playground.then_some(());
     #[cfg(feature = "tools")]
     if let Some(playground) = &playground {
-        let dir = playground.dir().display().to_string();
-        line.flags.push(("data-dir", dir));
-        if !line.flags.iter().any(|(name, _)| *name == "admin") {
-            line.flags.push(("admin", "127.0.0.1:9644".to_owned()));
-        }
+        playground.add_flags(&mut line);
     }
     let mut settings = boot::settings(&line).map_err(sentence)?;
     let secure = secure.then(|| secure::prepare(&mut settings)).transpose()?;

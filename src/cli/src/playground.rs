@@ -4,6 +4,8 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use crate::settings::CommandLine;
+
 /// A directory that is taken away when this is dropped.
 #[derive(Debug)]
 pub(crate) struct Playground(PathBuf);
@@ -44,8 +46,12 @@ impl Playground {
         Self(parent.join(format!("{PREFIX}{}", std::process::id())))
     }
 
-    pub(crate) fn dir(&self) -> &Path {
-        &self.0
+    /// Its directory, and a port for operators unless one is given.
+    pub(crate) fn add_flags(&self, line: &mut CommandLine) {
+        line.flags.push(("data-dir", self.0.display().to_string()));
+        if !line.flags.iter().any(|(name, _)| *name == "admin") {
+            line.flags.push(("admin", "127.0.0.1:9644".to_owned()));
+        }
     }
 
     /// Has data come, and says what to do with it.

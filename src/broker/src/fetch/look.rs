@@ -41,7 +41,8 @@ fn share_of(shares: &mut Shares, owner: ShardId) -> &mut Share {
     &mut shares[at].1
 }
 
-/// Looks at the ready partitions: own ones directly, each other owner with one message. `None` when
+/// Looks at the ready partitions: own ones directly, each other owner with one message,
+/// unless its bulletins answer. `None` when
 /// [`Takes::Little`] leaves nothing for the first that has anything: it has waited for its turn
 /// longest, and must not starve behind others.
 pub(super) async fn look(
@@ -55,20 +56,17 @@ pub(super) async fn look(
     let image = broker.image();
     let ready = interest.borrow_mut().take_ready();
     let mut found = Parts::with_capacity(ready.len());
-    let (mut shares, mut posted_bytes) = (Shares::new(), 0);
-    for &place in &ready {
-        match part_of(broker, terms, &image, interest, place, watch) {
-            Err(refused) => found.push((place, *refused)),
-            // Half stays for the partitions that lag.
-            Ok(part) => match posted(interest, place, &part, terms, bytes_max / 2 - posted_bytes) {
-                Some(outcome) => {
-                    posted_bytes += outcome.bytes;
-                    found.push((place, outcome));
-                }
-                None => share_of(&mut shares, broker.owner(part.tp)).push((place, part)),
-            },
-        }
-    }
+    // Half stays for the partitions that lag.
+    let shares = share_out(
+        broker,
+        interest,
+        terms,
+        &ready,
+        watch,
+        bytes_max / 2,
+        &mut found,
+    );
+    let posted_bytes: usize = found.iter().map(|(_, outcome)| outcome.bytes).sum();
     let set = interest.borrow().id;
     let (first_batch, memory_only) = (takes == Takes::All, takes == Takes::Little);
     let request = |parts, bytes_max, first_batch, slack_max| ReadRequest {
@@ -121,6 +119,33 @@ pub(super) async fn look(
     }
     keep_within(&ready, &mut looked, bytes_max);
     Some(looked)
+}
+
+/// What each owner has to be asked. Parts that are refused, or that bulletins answer within so many bytes together,
+/// are `found` at once.
+fn share_out(
+    broker: &Inner,
+    interest: &RefCell<Interest>,
+    terms: &Terms,
+    ready: &[usize],
+    watch: bool,
+    mut posted_bytes_max: usize,
+    found: &mut Parts<(usize, ReadOutcome)>,
+) -> Shares {
+    let (image, mut shares) = (broker.image(), Shares::new());
+    for &place in ready {
+        match part_of(broker, terms, &image, interest, place, watch) {
+            Err(refused) => found.push((place, *refused)),
+            Ok(part) => match posted(interest, place, &part, terms, posted_bytes_max) {
+                Some(outcome) => {
+                    posted_bytes_max -= outcome.bytes;
+                    found.push((place, outcome));
+                }
+                None => share_of(&mut shares, broker.owner(part.tp)).push((place, part)),
+            },
+        }
+    }
+    shares
 }
 
 /// What the owner has posted of a part, if that answers it.

@@ -49,10 +49,13 @@ pub(crate) async fn create(
     request: CreateDelegationTokenRequest,
 ) -> Response {
     let requester = Arc::clone(context.session.access.principal().full());
-    let named = request.owner_principal_name.filter(|name| !name.is_empty());
+    let named = request
+        .owner_principal_name
+        .clone()
+        .filter(|name| !name.is_empty());
     let owner: Arc<str> = match named {
         Some(name) => {
-            let kind = request.owner_principal_type.unwrap_or_default();
+            let kind = request.owner_principal_type.clone().unwrap_or_default();
             Arc::from(format!("{}:{}", &*kind, &*name))
         }
         None => Arc::clone(&requester),
@@ -86,25 +89,7 @@ pub(crate) async fn create(
     let Some(secret) = shard.guard.token_secret.clone() else {
         return refused(DELEGATION_TOKEN_AUTH_DISABLED);
     };
-    let [renewed_ms, life_ms, _] = shard.broker.image().settings().token_times_ms;
-    let life_ms = match request.max_lifetime_ms {
-        1.. => life_ms.min(request.max_lifetime_ms),
-        _ => life_ms,
-    };
-    let now_ms = wall_clock_ms();
-    let max_ms = now_ms.saturating_add(life_ms);
-    let renewers = request.renewers.iter();
-    let token = Token {
-        id: Arc::from(kafka_uuid(Uuid::from_bytes(random_uuid()))),
-        renewers: renewers
-            .map(|own| Arc::from(format!("User:{}", &*own.principal_name)))
-            .collect(),
-        issued_ms: now_ms,
-        expires_ms: max_ms.min(now_ms.saturating_add(renewed_ms)),
-        max_ms,
-        owner,
-        requester,
-    };
+    let token = new_token(shard, &request, owner, requester);
     let hmac = Token::hmac(&token.id, &secret.0);
     let answer = response
         .clone()
@@ -116,6 +101,34 @@ pub(crate) async fn create(
     match shard.broker.create_token(token).await {
         Ok(()) => Response::CreateDelegationToken(answer),
         Err(error) => refused(error.code()),
+    }
+}
+
+/// Issued now, for as long as was asked and is allowed.
+fn new_token(
+    shard: &Shard,
+    request: &CreateDelegationTokenRequest,
+    owner: Arc<str>,
+    requester: Arc<str>,
+) -> Token {
+    let [renewed_ms, life_ms, _] = shard.broker.image().settings().token_times_ms;
+    let life_ms = match request.max_lifetime_ms {
+        1.. => life_ms.min(request.max_lifetime_ms),
+        _ => life_ms,
+    };
+    let now_ms = wall_clock_ms();
+    let max_ms = now_ms.saturating_add(life_ms);
+    let renewers = request.renewers.iter();
+    Token {
+        id: Arc::from(kafka_uuid(Uuid::from_bytes(random_uuid()))),
+        renewers: renewers
+            .map(|own| Arc::from(format!("User:{}", &*own.principal_name)))
+            .collect(),
+        issued_ms: now_ms,
+        expires_ms: max_ms.min(now_ms.saturating_add(renewed_ms)),
+        max_ms,
+        owner,
+        requester,
     }
 }
 

@@ -1,5 +1,7 @@
 //! OffsetDelete: forgets offsets of a group that nobody is subscribed to.
 
+use std::sync::Arc;
+
 use tailwater_group::{DeleteOffsets, GroupError, Reply, Request};
 use tailwater_security::Operation;
 use tailwater_wire::Response;
@@ -38,28 +40,7 @@ pub(crate) async fn handle(
         })
         .filter(|(_, indexes)| !indexes.is_empty())
         .collect();
-    let results = if topics.is_empty() {
-        Ok(Vec::new())
-    } else if request.group_id.is_empty() {
-        // The nameless group may commit, and no more.
-        Err(GroupError::InvalidGroupId)
-    } else {
-        let group = owned(&request.group_id);
-        let delete = DeleteOffsets {
-            group: group.clone(),
-            topics,
-        };
-        match shard
-            .broker
-            .ask_group(group, Request::DeleteOffsets(delete))
-            .await
-        {
-            Ok(Reply::OffsetsDeleted(results)) => results,
-            Ok(other) => foreign(&other),
-            Err(error) => Err(error),
-        }
-    };
-    let mut results = match results {
+    let mut results = match delete(shard, &request, topics).await {
         Ok(results) => results.into_iter(),
         Err(error) => {
             let response = OffsetDeleteResponse::default().with_error_code(error.code());
@@ -88,4 +69,28 @@ pub(crate) async fn handle(
             .with_partitions(partitions)
     });
     Response::OffsetDelete(OffsetDeleteResponse::default().with_topics(topics.collect()))
+}
+
+/// What the coordinator says of each of these partitions.
+async fn delete(
+    shard: &Shard,
+    request: &OffsetDeleteRequest,
+    topics: Vec<(Arc<str>, Vec<i32>)>,
+) -> Result<Vec<Result<(), GroupError>>, GroupError> {
+    if topics.is_empty() {
+        return Ok(Vec::new());
+    }
+    if request.group_id.is_empty() {
+        // The nameless group may commit, and no more.
+        return Err(GroupError::InvalidGroupId);
+    }
+    let group = owned(&request.group_id);
+    let delete = Request::DeleteOffsets(DeleteOffsets {
+        group: group.clone(),
+        topics,
+    });
+    match shard.broker.ask_group(group, delete).await? {
+        Reply::OffsetsDeleted(results) => results,
+        other => foreign(&other),
+    }
 }

@@ -95,7 +95,10 @@ pub(crate) async fn handle(
         }
         group
     });
-    let mut groups: Vec<_> = groups.collect();
+    respond(version, groups.collect())
+}
+
+fn respond(version: i16, mut groups: Vec<OffsetFetchResponseGroup>) -> Response {
     let response = OffsetFetchResponse::default();
     Response::OffsetFetch(if version >= BATCHED_FROM {
         response.with_groups(groups)

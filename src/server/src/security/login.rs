@@ -224,34 +224,42 @@ impl Login {
                 let entering = entering.ok_or_else(|| self.invalid(mechanism))?;
                 self.enter(access, mechanism, entering, Vec::new())
             }
-            Mechanism::OAuthBearer => {
-                let bearer = parse_bearer(message).ok_or_else(|| self.invalid(mechanism))?;
-                let validator = self.entrance.tokens.clone();
-                let validator = validator.expect("a listener that takes tokens can check them");
-                let now_ms = wall_clock_ms();
-                let verify = move || validator.verify(&bearer.token, now_ms);
-                let verified = shard.guard.prove(verify).await;
-                let verified = match verified {
-                    Ok(verified) => verified,
-                    Err(why) => {
-                        let why = format!("a token is not valid: {why}");
-                        shard.guard.tell(None, &self.entrance.name, &why);
-                        return Ok(Step::Challenge(br#"{"status":"invalid_token"}"#.to_vec()));
-                    }
-                };
-                if let Some(wants) = &bearer.wants
-                    && *wants != verified.principal.name()
-                {
-                    return Err(self.invalid(mechanism));
-                }
-                let entering = Entering {
-                    principal: verified.principal,
-                    is_console: false,
-                    ends_ms: Some(verified.expires_ms),
-                };
-                self.enter(access, mechanism, entering, Vec::new())
-            }
+            Mechanism::OAuthBearer => self.begin_by_bearer(shard, access, message).await,
         }
+    }
+
+    async fn begin_by_bearer(
+        &self,
+        shard: &Shard,
+        access: &Access,
+        message: &[u8],
+    ) -> Result<Step, LoginError> {
+        let mechanism = Mechanism::OAuthBearer;
+        let bearer = parse_bearer(message).ok_or_else(|| self.invalid(mechanism))?;
+        let validator = self.entrance.tokens.clone();
+        let validator = validator.expect("a listener that takes tokens can check them");
+        let now_ms = wall_clock_ms();
+        let verify = move || validator.verify(&bearer.token, now_ms);
+        let verified = shard.guard.prove(verify).await;
+        let verified = match verified {
+            Ok(verified) => verified,
+            Err(why) => {
+                let why = format!("a token is not valid: {why}");
+                shard.guard.tell(None, &self.entrance.name, &why);
+                return Ok(Step::Challenge(br#"{"status":"invalid_token"}"#.to_vec()));
+            }
+        };
+        if let Some(wants) = &bearer.wants
+            && *wants != verified.principal.name()
+        {
+            return Err(self.invalid(mechanism));
+        }
+        let entering = Entering {
+            principal: verified.principal,
+            is_console: false,
+            ends_ms: Some(verified.expires_ms),
+        };
+        self.enter(access, mechanism, entering, Vec::new())
     }
 
     /// Who has logged in before has to be the same again.

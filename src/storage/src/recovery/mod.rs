@@ -158,14 +158,7 @@ async fn recover_all(
         false => &[],
     };
     replaced::refuse_replaced(config, &checkpoints, &logs, unknown).await?;
-    let (mut remove, mut kept) = unknown_directories(config, &topics).await?;
-    // What damage hides may be a topic's creation: then its directory is not to go.
-    let doubted = match report.unknown_losses {
-        true => std::mem::take(&mut remove),
-        false => Vec::new(),
-    };
-    kept.extend_from_slice(&doubted);
-    report.kept_directories = kept;
+    let (remove, doubted) = judge_directories(config, &topics, &mut report).await?;
 
     root.node_id = node_id;
     let shards_before = begin_generation(config, &mut root, shards).await?;
@@ -204,6 +197,23 @@ async fn recover_all(
         seeds,
         report,
     })
+}
+
+/// Of the directories that no topic has: those to be removed, and those that stay because damage may hide the
+/// creation of their topic.
+async fn judge_directories(
+    config: &StorageConfig,
+    topics: &BTreeMap<Uuid, TopicEra>,
+    report: &mut RecoveryReport,
+) -> Result<(Vec<PathBuf>, Vec<PathBuf>), StorageError> {
+    let (mut remove, mut kept) = unknown_directories(config, topics).await?;
+    let doubted = match report.unknown_losses {
+        true => std::mem::take(&mut remove),
+        false => Vec::new(),
+    };
+    kept.extend_from_slice(&doubted);
+    report.kept_directories = kept;
+    Ok((remove, doubted))
 }
 
 /// Makes this start's generation durable. Returns the number of shards of the one before.
