@@ -61,7 +61,7 @@ pub fn now() -> Instant {
     }))
 }
 
-/// When the current poll began, or later: [`now`] without a look at the clock, for what has woken the task.
+/// The shard's last reading of the clock, no earlier than the current poll's start: [`now`] without a look at it.
 pub fn poll_began() -> Instant {
     context::with(|context| match &context.engine {
         EngineHandle::Native(shard) => Instant(shard.poll_began_nanos()),

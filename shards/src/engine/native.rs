@@ -73,7 +73,7 @@ struct Inner {
     after_look: RefCell<Vec<Waker>>,
     blocking: Rc<Blocking>,
     /// While the shard has only just woken: until when sends and bells wait for its next sleep.
-    brief_until_nanos: Cell<Option<u64>>,
+    defers_until_nanos: Cell<Option<u64>>,
     home: Arc<Home>,
     watch: StallWatch,
     /// For how long the task that is polled had been ready, if it works for a user.

@@ -1,8 +1,8 @@
 //! Reads of old data go into the gaps between commits.
 //!
-//! What a device has been given before a commit's write, or before its sync, is done before it. So a read does not
-//! begin while a commit is under way. Where commits leave no gap, it waits for as long as the last read took: the
-//! reader keeps half of what it would have.
+//! A device finishes the reads that it has before a commit's write, and again before its sync. So no read begins while
+//! a commit of this shard is under way. Without a gap, a read waits as long as the last one took, which at most halves
+//! the reader's speed.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use crate::context::in_shard;
 use crate::sync::Notify;
 use crate::time::{Instant, now, poll_began, timeout};
 
-/// After so long without a commit nobody is taken to wait for one.
+/// After so long without a commit reads of old data run in parallel again.
 pub(super) const QUIET: Duration = Duration::from_secs(1);
 
 /// No read waits longer for a gap, however slow the last one was.
@@ -20,9 +20,9 @@ const WAIT_MAX: Duration = Duration::from_millis(10);
 /// One shard's.
 #[derive(Default)]
 pub(super) struct Gaps {
-    /// Commits that the engine has, and when the last one began.
+    /// Commits under way.
     commits: Cell<u32>,
-    committed: Cell<Option<Instant>>,
+    last_commit_began: Cell<Option<Instant>>,
     opened: Notify,
     read_took: Cell<Duration>,
 }
@@ -37,14 +37,14 @@ pub(super) enum UnderWay<'a> {
 impl Gaps {
     /// Whether there was a commit of late.
     pub(super) fn has_commits(&self) -> bool {
-        let committed = self.committed.get();
-        committed.is_some_and(|committed| now() - committed < QUIET)
+        let began = self.last_commit_began.get();
+        began.is_some_and(|began| now() - began < QUIET)
     }
 
     /// A commit begins.
     pub(super) fn commit(&self) -> UnderWay<'_> {
         self.commits.update(|commits| commits + 1);
-        self.committed.set(Some(poll_began()));
+        self.last_commit_began.set(Some(poll_began()));
         UnderWay::Commit(self)
     }
 

@@ -165,7 +165,7 @@ pub(crate) struct Partition {
     in_flight: RefCell<VecDeque<(i64, usize)>>,
     producers: RefCell<ProducerStates>,
     watchers: RefCell<Vec<Watcher>>,
-    /// From when another shard first watched. It has a notice only while a reader holds it.
+    /// Made when another shard first watches. Notices are posted only while a reader holds the bulletin.
     bulletin: OnceCell<Arc<Bulletin>>,
     /// The number of watchers at which dead ones are looked for again.
     sweep_at: Cell<usize>,

@@ -81,7 +81,7 @@ impl Until {
     }
 
     /// Tells the log that somebody waits, though nobody polls this yet.
-    pub(crate) fn say_so(&mut self) {
+    pub(crate) fn tell_log(&mut self) {
         let _known = self.poll_commits(&mut Context::from_waker(Waker::noop()));
     }
 

@@ -224,9 +224,9 @@ impl Service for Router {
         &self,
         exchange: &mut Exchange<Incoming>,
         cx: &mut Context<'_>,
-        written: &mut BytesMut,
+        answers: &mut BytesMut,
     ) -> Poll<()> {
-        handlers::produce::poll_reply(&self.shard, exchange, cx, written)
+        handlers::produce::poll_reply(&self.shard, exchange, cx, answers)
     }
 }
 

@@ -127,8 +127,8 @@ impl Way {
     fn until(&mut self, stage: Stage, stamp: u64) {
         if stamp > 0 {
             let at = stamp.max(self.at);
-            self.times
-                .add(stage, at - std::mem::replace(&mut self.at, at));
+            self.times.add(stage, at - self.at);
+            self.at = at;
         }
     }
 

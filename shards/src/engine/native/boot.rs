@@ -145,7 +145,7 @@ impl Shard {
                 operations: Operations::new(kernel),
                 timers: Timers::default(),
                 after_look: RefCell::default(),
-                brief_until_nanos: Cell::new(None),
+                defers_until_nanos: Cell::new(None),
                 blocking: Rc::new(Blocking::new(set_of(prepared.usable.iter().copied()))),
                 home: Home::here(),
                 watch: StallWatch::new(thread.figures.work.adding()),

@@ -61,7 +61,7 @@ impl Kernel {
     }
 
     /// The ring, if sockets and bells may go through it.
-    pub(super) fn ring(&self) -> Option<&Ring> {
+    pub(super) fn ring_for_sockets(&self) -> Option<&Ring> {
         match self {
             Kernel::Uring(ring) if ring.has_buffers() => Some(ring),
             _ => None,
@@ -70,7 +70,7 @@ impl Kernel {
 
     /// Sends and bells that wait for the next enter.
     pub(super) fn sends(&self) -> usize {
-        self.ring().map_or(0, Ring::sends)
+        self.ring_for_sockets().map_or(0, Ring::sends)
     }
 
     /// Whether this always runs on another thread. Any other file operation may, if it would block.

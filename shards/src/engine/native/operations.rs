@@ -6,7 +6,7 @@
 //! Invariants:
 //! - what an operation uses (a buffer, a path, a descriptor) is held by its entry in the slab,
 //!   which goes when the last word on it has been read, and not before: also when the future that
-//!   began it is gone;
+//!   began it is gone. A socket's receive and send through the ring have no entry: their `InRing` holds them;
 //! - an entry's number carries a generation, so that what comes late never meets the entry's next
 //!   owner;
 //! - nothing here is borrowed while a waker or a destructor runs: each may come back.
@@ -110,7 +110,10 @@ impl Operations {
     /// Whether the kernel has none, and all results have been taken.
     pub(super) fn are_over(&self) -> bool {
         self.entries.borrow().is_empty()
-            && !self.kernel.ring().is_some_and(|ring| ring.holds_sockets())
+            && !self
+                .kernel
+                .ring_for_sockets()
+                .is_some_and(|ring| ring.holds_sockets())
     }
 
     /// Those that the kernel has, or whose results nobody has taken.

@@ -10,19 +10,18 @@
 //! is entered only then, and when the shard goes to sleep. Without a ring each look enters it.
 
 use std::cell::Cell;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::Shard;
-use super::queue::Queue;
-use super::queue::Runnable;
+use super::queue::{Queue, Runnable};
 use super::work::Work;
 use crate::boot::Poll;
 use crate::context;
 use crate::counters::{Counter, count_many};
 use crate::engine::EngineHandle;
 use crate::engine::host;
-use std::sync::Arc;
 
 /// No sleep is longer: an instant may lie further ahead than the kernel can count.
 const SLEEP_MAX: Duration = Duration::from_secs(3_600);
@@ -40,14 +39,14 @@ const POLLS_BEFORE_USERS_MIN: usize = 8;
 /// How long tasks that work for users are polled between two looks at the kernel.
 const USERS_NANOS_MAX: u64 = 250_000;
 
-/// The same for the kernel's part of their answers, which it sends in the next look: about as long.
+/// A shard looks at the kernel once so many sends wait: sending them takes about [`USERS_NANOS_MAX`].
 const SENDS_MAX: usize = 32;
 
-/// A shard that parks mostly sleeps again this soon after a wake. So long its sends and bells wait for the enter
-/// that it makes then, and for the end of one poll.
-const BRIEF_NANOS: u64 = 50_000;
+/// A shard that parks mostly sleeps again this soon after a wake. For so long, and to the end of a poll, its sends
+/// and bells wait for the enter with which it does.
+const DEFER_NANOS_MAX: u64 = 50_000;
 
-/// How long one of them may go on in a poll: alone, and while other users wait.
+/// How long a user's task may go on in a poll: alone, and while other users wait.
 const POLL_MAX: Duration = Duration::from_micros(200);
 const POLL_BESIDE_OTHERS_MAX: Duration = Duration::from_micros(25);
 
@@ -92,7 +91,7 @@ impl Shard {
             self.run_own();
             // Before the rest: nothing may come any more that would end it.
             if is_over() {
-                self.inner.brief_until_nanos.set(None);
+                self.inner.defers_until_nanos.set(None);
                 return;
             }
             self.inner.queue.take_mail();
@@ -105,13 +104,13 @@ impl Shard {
         }
     }
 
-    /// Rings another shard's bell with this thread's next enter, if that comes soon.
-    pub(super) fn rings_later(other: &Arc<Queue>) -> bool {
+    /// Rings another shard's bell with this thread's next enter. `false`: none comes soon, the caller has to ring.
+    pub(super) fn try_defer_bell(other: &Arc<Queue>) -> bool {
         let Some(context) = context::try_current() else {
             return false;
         };
         match &context.engine {
-            EngineHandle::Native(Shard { inner }) if inner.brief_until_nanos.get().is_some() => {
+            EngineHandle::Native(Shard { inner }) if inner.defers_until_nanos.get().is_some() => {
                 if other.claim_bell() {
                     drop(inner.operations.begin(Work::Bell(Arc::clone(other))));
                 }
@@ -173,11 +172,11 @@ impl Shard {
         let inner = &self.inner;
         let took = inner.watch.watch(name, || _ = runnable.run());
         if inner
-            .brief_until_nanos
+            .defers_until_nanos
             .get()
             .is_some_and(|until| inner.watch.upto_nanos() > until)
         {
-            inner.brief_until_nanos.set(None);
+            inner.defers_until_nanos.set(None);
             if inner.operations.kernel().sends() > 0 {
                 inner.operations.kernel().enter_without_waiting();
                 inner.watch.begins();
@@ -191,8 +190,10 @@ impl Shard {
         let inner = &self.inner;
         let kernel = inner.operations.kernel();
         let (sends, began) = (kernel.sends(), inner.watch.upto_nanos());
-        let may_wait = inner.brief_until_nanos.get().is_some()
-            && kernel.ring().is_some_and(|ring| ring.has_only_sends());
+        let may_wait = inner.defers_until_nanos.get().is_some()
+            && kernel
+                .ring_for_sockets()
+                .is_some_and(|ring| ring.has_only_sends());
         if !may_wait && kernel.is_to_be_entered() {
             kernel.enter_without_waiting();
         }
@@ -305,10 +306,10 @@ impl Shard {
         kernel.enter_and_wait(timeout);
         inner.queue.wakes_up();
         self.gather();
-        if inner.poll == Poll::Park && kernel.ring().is_some() {
+        if inner.poll == Poll::Park && kernel.ring_for_sockets().is_some() {
             inner
-                .brief_until_nanos
-                .set(Some(inner.watch.upto_nanos() + BRIEF_NANOS));
+                .defers_until_nanos
+                .set(Some(inner.watch.upto_nanos() + DEFER_NANOS_MAX));
         }
     }
 

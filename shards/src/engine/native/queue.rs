@@ -137,7 +137,7 @@ impl Queue {
                 self.has_mail.store(true, Ordering::Release);
             }
         }
-        if !super::Shard::rings_later(&self) {
+        if !super::Shard::try_defer_bell(&self) {
             self.ring();
         }
     }

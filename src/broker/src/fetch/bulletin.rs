@@ -45,11 +45,13 @@ impl Bulletin {
             partition.high_watermark().0,
             partition.last_stable_offset().0,
         );
-        let are_few = (log_start..end).contains(&from) && bytes <= RECORD_BYTES_MAX as u64;
-        let read = are_few.then(|| log.try_read(from, end, RECORD_BYTES_MAX, false)?.ok());
-        let read = read
-            .flatten()
-            .filter(|read| read.next == end && read.bytes > 0);
+        let read = match (log_start..end).contains(&from) && bytes <= RECORD_BYTES_MAX as u64 {
+            true => log.try_read(from, end, RECORD_BYTES_MAX, false),
+            false => None,
+        };
+        let read = read.and_then(Result::ok);
+        let read = read.filter(|read| read.next == end && read.bytes > 0);
+        // Only now: the read may have found damage.
         if log.health().is_err() {
             return self.take_down();
         }

@@ -42,7 +42,7 @@ pub(crate) struct ReadPart {
     pub(crate) bytes_max: usize,
     /// To be registered before anything is looked at.
     pub(crate) watch: Option<Marker>,
-    /// Its reader watches it from another shard, and has none.
+    /// The reader is on another shard, and has no bulletin of this partition yet.
     pub(crate) wants_bulletin: bool,
 }
 

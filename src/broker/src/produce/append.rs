@@ -175,7 +175,7 @@ pub(super) fn append_now(share: &mut Share, until: &mut Until, now_ms: i64) {
         *part = Part::Done(outcome);
     }
     if tells_log {
-        until.say_so();
+        until.tell_log();
     }
     share.times.appended_ns = now().as_nanos();
     share.times.done_ns = share.times.appended_ns;

@@ -37,7 +37,7 @@ fn in_lanes(bytes: &[u8]) -> u32 {
         for ((x, y), z) in first.iter().zip(second).zip(third) {
             (a, b, c) = (step(a, x), step(b, y), step(c, z));
         }
-        let moved = product(a, const { past(2) }) ^ product(b, const { past(1) });
+        let moved = product(a, const { shift_factor(2) }) ^ product(b, const { shift_factor(1) });
         (crc, words) = (c ^ _mm_crc32_u64(0, moved.cast_unsigned()), others);
     }
     let crc = words.iter().fold(crc, step) as u32;
@@ -45,7 +45,7 @@ fn in_lanes(bytes: &[u8]) -> u32 {
 }
 
 /// The factor that moves a checksum past so many lanes. Multiplying and reducing add 33 to the exponent.
-const fn past(lanes: usize) -> u64 {
+const fn shift_factor(lanes: usize) -> u64 {
     let (mut power, mut exponent) = (ONE, 33);
     while exponent < lanes * LANE_WORDS * 64 {
         power = (power >> 1) ^ ((power & 1) * POLYNOMIAL);

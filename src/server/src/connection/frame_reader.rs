@@ -10,7 +10,6 @@
 //! times what has arrived of it, so an announced length takes no memory by itself.
 
 use std::cell::RefCell;
-
 use std::io;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
@@ -141,7 +140,7 @@ impl<R: ByteSource> FrameReader<R> {
             } else if arrived == 0
                 && let Some(came) = ready!(self.source.poll_received(cx))?
             {
-                self.take_over(came)?
+                self.adopt_as_frame(came)?
             } else {
                 let scratch = Rc::clone(&self.resources.scratch);
                 let mut scratch = scratch.borrow_mut();
@@ -190,7 +189,7 @@ impl<R: ByteSource> FrameReader<R> {
     }
 
     /// A buffer that one frame fills by half at least becomes that frame, and is charged whole.
-    fn take_over(&mut self, came: Vec<u8>) -> Result<Option<Frame>, FrameError> {
+    fn adopt_as_frame(&mut self, came: Vec<u8>) -> Result<Option<Frame>, FrameError> {
         let (memory, holding) = (&self.resources.request_memory, &self.control.holding);
         if let Some((&prefix, rest)) = came.split_first_chunk()
             && came.len() * 2 >= came.capacity()

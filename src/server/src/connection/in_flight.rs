@@ -63,7 +63,10 @@ impl<R> InFlight<R> {
             && poll(oldest).is_ready()
         {
             let brings_answer = oldest.reply.answer.total_bytes > 0;
-            assert!(self.ready == 0 || !brings_answer, "it began alone");
+            assert!(
+                self.ready == 0 || !brings_answer,
+                "only a request that began alone, and so is the first, has an answer of its own"
+            );
             self.ready += 1;
         }
         match self.ready {

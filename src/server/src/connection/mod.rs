@@ -60,12 +60,12 @@ pub(crate) trait Service {
     fn finish_ordering(&self, exchange: &mut Exchange<Self::Request>) -> impl Future<Output = ()>;
 
     /// Ready when a request whose ordered stage is over has its reply. One that overlaps others adds its answer to
-    /// `written` then; any other has it in its [`Reply`].
+    /// `answers` then; any other has it in its [`Reply`].
     fn poll_reply(
         &self,
         exchange: &mut Exchange<Self::Request>,
         cx: &mut Context<'_>,
-        written: &mut BytesMut,
+        answers: &mut BytesMut,
     ) -> Poll<()>;
 }
 
@@ -116,7 +116,7 @@ pub(crate) async fn serve<S: Service>(
         next: None,
         ordered: Ordered::Idle,
         in_flight: InFlight::default(),
-        written: BytesMut::new(),
+        answers: BytesMut::new(),
         unsent: None,
         ending: None,
         may_read: true,
@@ -135,7 +135,7 @@ struct Connection<'a, S: Service> {
     ordered: Ordered<'a, S::Request>,
     in_flight: InFlight<S::Request>,
     /// Where answers are written that leave together. Empty between polls.
-    written: BytesMut,
+    answers: BytesMut,
     /// What the socket has not taken of the replies that are ready.
     unsent: Option<Box<Unsent>>,
     /// Why no further frame is read.
@@ -190,7 +190,7 @@ impl<S: Service> Connection<'_, S> {
                 self.ordered = Ordered::Ended;
             }
             if matches!(self.ordered, Ordered::Ended) && self.in_flight.is_empty() {
-                // For no longer than any connection may be idle.
+                // Not busy, so the idle timeout bounds the wait for the last send.
                 self.control.set_busy(false);
                 ready!(self.transport.poll_flush(cx));
                 return Poll::Ready(self.ending.take().unwrap_or(Ending::ByPeer));
@@ -330,10 +330,10 @@ impl<S: Service> Connection<'_, S> {
     fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Ending>> {
         while !self.in_flight.is_empty() {
             if self.unsent.is_none() {
-                let (written, holding) = (&mut self.written, &self.control.holding);
-                let poll = |exchange: &mut _| self.service.poll_reply(exchange, cx, written);
+                let (answers, holding) = (&mut self.answers, &self.control.holding);
+                let poll = |exchange: &mut _| self.service.poll_reply(exchange, cx, answers);
                 let first = ready!(self.in_flight.poll_ready(poll));
-                self.unsent = send::send(cx, self.transport, holding, first, written);
+                self.unsent = send::send(cx, self.transport, holding, first, answers);
             }
             if let Some(unsent) = &mut self.unsent {
                 ready!(unsent.poll(cx, self.transport))?;
@@ -346,6 +346,7 @@ impl<S: Service> Connection<'_, S> {
                 closes |= exchange.reply.then_close;
             }
             if closes {
+                // Nothing behind that request is answered, and no other reason to end counts.
                 (self.next, self.ending) = (None, None);
                 (self.ordered, self.in_flight) = (Ordered::Ended, InFlight::default());
                 self.end_input(Ending::FailedUnanswered);

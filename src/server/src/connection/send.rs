@@ -16,8 +16,8 @@ use crate::limits::{SEND_STEP_BYTES, SEND_STEP_MAX};
 /// Slices that one write takes at most.
 const SLICES_MAX: usize = 256;
 
-/// Room for written answers that a connection keeps for the next ones: five of one partition each fit.
-const WRITTEN_BYTES_KEPT: usize = 512;
+/// Room for answers that a connection keeps for the next ones: five of one partition each fit.
+const ANSWERS_BYTES_KEPT: usize = 512;
 
 /// Why replies could not be sent.
 #[derive(Debug, thiserror::Error)]
@@ -29,35 +29,35 @@ pub(crate) enum SendError {
 }
 
 /// Begins to send the replies that are ready, and gives what is left of them: the answer that the first one brings,
-/// then those that were `written`, which is empty afterwards. Mostly there is one of the two, and the socket takes it whole.
+/// then `answers`, which is empty afterwards. Mostly there is one of the two, and the socket takes it whole.
 pub(super) fn send(
     cx: &mut Context<'_>,
     transport: &Transport,
     holding: &Rc<Holding>,
     first: &mut Reply,
-    written: &mut BytesMut,
+    answers: &mut BytesMut,
 ) -> Option<Box<Unsent>> {
-    let polled = match (&first.answer.pieces[..], &written[..]) {
+    let polled = match (&first.answer.pieces[..], &answers[..]) {
         ([], []) => return None,
-        ([], answers) => transport.poll_write(cx, &[answers]),
+        ([], bytes) => transport.poll_write(cx, &[bytes]),
         (pieces, []) if pieces.len() <= SLICES_MAX => transport.poll_write(cx, pieces),
         _ => Poll::Pending,
     };
-    // What goes wrong here goes wrong again, and is told then.
+    // An error is dropped here: `Unsent::poll` meets it again and reports it.
     let sent = match polled {
         Poll::Ready(Ok(count)) => count,
         Poll::Ready(Err(_)) | Poll::Pending => 0,
     };
-    if sent == first.answer.total_bytes + written.len() {
-        written.clear();
-        if written.capacity() > WRITTEN_BYTES_KEPT {
-            *written = BytesMut::new();
+    if sent == first.answer.total_bytes + answers.len() {
+        answers.clear();
+        if answers.capacity() > ANSWERS_BYTES_KEPT {
+            *answers = BytesMut::new();
         }
         return None;
     }
     let admission = std::mem::take(&mut first.admission);
     let pieces = first.answer.pieces.drain(..);
-    let pieces = pieces.chain([std::mem::take(written).freeze()]);
+    let pieces = pieces.chain([std::mem::take(answers).freeze()]);
     let mut unsent = Box::new(Unsent {
         pieces: pieces.filter(|piece| !piece.is_empty()).collect(),
         sent: 0,
@@ -144,7 +144,7 @@ impl Unsent {
     fn look(&mut self, transport: &Transport) {
         let taken = transport.taken();
         if let Some(before) = self.taken.replace(taken) {
-            // It goes back when the socket takes a small write that had counted as sent.
+            // `taken` falls when the ring hands the socket a send that was already counted.
             let more = taken.wrapping_sub(before).cast_signed().max(0);
             self.holding.writing.passed(more.cast_unsigned());
         }

@@ -115,12 +115,12 @@ impl Service for Scripted {
         &self,
         exchange: &mut Exchange<Scripting>,
         cx: &mut Context<'_>,
-        written: &mut BytesMut,
+        answers: &mut BytesMut,
     ) -> Poll<()> {
         if exchange.overlaps() {
             ready!(exchange.request.released.poll_unpin(cx));
             self.0.note("durable", exchange.request.id);
-            written.extend(std::mem::take(&mut exchange.reply.answer).pieces);
+            answers.extend(std::mem::take(&mut exchange.reply.answer).pieces);
         }
         exchange.request.charge = None;
         Poll::Ready(())

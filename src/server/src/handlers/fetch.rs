@@ -1,4 +1,4 @@
-//! Fetch: parks until there is enough, and leaves without a copy of its records.
+//! Fetch: parks until there is enough, and beyond 2 KiB leaves without a copy of its records.
 
 use std::time::Duration;
 

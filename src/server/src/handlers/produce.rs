@@ -70,12 +70,12 @@ pub(crate) fn begin(shard: &Shard, incoming: &mut Incoming) -> bool {
     produce.try_submit()
 }
 
-/// Ready when a produce has added its answer to `written`. Any other request has had its reply since its ordered stage.
+/// Ready when a produce has added its answer to `answers`. Any other request has had its reply since its ordered stage.
 pub(crate) fn poll_reply(
     shard: &Shard,
     exchange: &mut Exchange<Incoming>,
     cx: &mut Context<'_>,
-    written: &mut BytesMut,
+    answers: &mut BytesMut,
 ) -> Poll<()> {
     let (incoming, reply) = (&mut exchange.request, &mut exchange.reply);
     let (Some(Request::Produce(request)), Some(produce)) = (&incoming.body, &mut incoming.produce)
@@ -91,7 +91,7 @@ pub(crate) fn poll_reply(
         // Such a producer reads no answer: it learns of an error by losing its connection.
         0 => reply.then_close = produce.outcomes().any(Result::is_err),
         _ => {
-            let answer = ProduceAnswer::new(written, &context.header, request.topics.len());
+            let answer = ProduceAnswer::new(answers, &context.header, request.topics.len());
             write(shard, answer, request, produce, wait_ms);
         }
     }

@@ -170,6 +170,7 @@ pub(crate) struct Gather {
     /// Room for the next list: for [`SPARE_ITEMS_MAX`] at most.
     spare: Vec<Item>,
     next_seq: u64,
+    /// Lists up to this number are synced as soon as they are committed.
     urgent_upto: u64,
     bytes: usize,
 }

@@ -390,7 +390,7 @@ impl Progress {
         self.wakers().collect()
     }
 
-    /// Of all that wait.
+    /// The wakers of all tasks that wait for a commit.
     pub(crate) fn wakers(&self) -> impl Iterator<Item = Waker> {
         let all = self
             .written_waiters

@@ -22,7 +22,7 @@ pub struct Reached {
 }
 
 impl Reached {
-    /// A task that waits is woken at least so often, for nothing: a deadline further ahead needs no timer yet.
+    /// Waiters are woken this often, so that one with a deadline needs a timer only when that is near.
     pub const REMINDER: Duration = Duration::from_secs(1);
 
     pub(super) fn new(wal: &Rc<Wal>, ticket: Ticket, durable: bool) -> Self {

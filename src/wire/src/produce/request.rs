@@ -67,6 +67,7 @@ impl ProduceRequest {
         let mut topics = SmallVec::with_capacity(count);
         for at in 0..count {
             let topic = topic(&mut reader, lengths, by_id, body)?;
+            // Filled where it stays: with its first partition inside it, it is too large to move.
             topics.push(ProduceTopic {
                 topic,
                 partitions: SmallVec::new(),

@@ -1,7 +1,7 @@
 //! The ring: what is submitted to the kernel, and what it has completed.
 //!
-//! Bounds: what does not fit the submission queue waits in `backlog` for the next look, as many as
-//! there are operations. Completions that do not fit their queue are kept by the kernel
+//! Bounds: what does not fit the submission queue waits in `backlog`, as many as there are operations; the next
+//! look enters the kernel until the rest fits. Completions that do not fit their queue are kept by the kernel
 //! (IORING_FEAT_NODROP), and it is entered to have them.
 
 use std::cell::{Cell, RefCell};
@@ -49,7 +49,7 @@ pub(in crate::engine::native) struct Ring {
     uring: RefCell<IoUring>,
     /// `None` where the kernel has refused them, as at the limit of locked memory.
     provided: Option<RefCell<Box<Provided>>>,
-    /// Operations since the last enter that end within the next.
+    /// Sends and bells queued since the last enter. Each completes at once, so a sleep waits for one completion more.
     sends: Cell<usize>,
     /// References to sockets that the kernel has.
     sockets: Cell<usize>,
@@ -71,7 +71,6 @@ impl Ring {
             sockets: Cell::new(0),
             uring: RefCell::new(uring),
             backlog: RefCell::default(),
-
             queue,
         };
         ring.hear_the_bell();

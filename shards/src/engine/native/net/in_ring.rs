@@ -44,7 +44,7 @@ enum Step {
     Received,
     /// A send has found the socket full, and a task sends the rest.
     Stalled,
-    /// With this number, for ever.
+    /// The errno. The direction stays failed.
     Failed(i32),
 }
 
@@ -68,7 +68,7 @@ impl Direction {
 impl InRing {
     /// `None` without a ring.
     pub(super) fn of(socket: &Socket) -> Option<Rc<Self>> {
-        socket.operations.kernel().ring()?;
+        socket.operations.kernel().ring_for_sockets()?;
         let (socket, (receive, send)) = (socket.clone(), Default::default());
         Some(Rc::new(Self {
             socket,
@@ -81,7 +81,7 @@ impl InRing {
         self.socket
             .operations
             .kernel()
-            .ring()
+            .ring_for_sockets()
             .expect("made only with one")
     }
 
@@ -89,7 +89,7 @@ impl InRing {
         self.socket.fd.as_raw_fd()
     }
 
-    /// The next bytes. If there are none, the socket itself has to be asked.
+    /// The next bytes. Empty at the stream's end, or when no buffer was free: the caller then asks the socket itself.
     #[inline]
     pub(super) fn poll_receive(self: &Rc<Self>, cx: &Context<'_>) -> Poll<io::Result<Vec<u8>>> {
         match self.receive.step.get() {
@@ -131,8 +131,8 @@ impl InRing {
     pub(in crate::engine::native) fn sent(self: Rc<Self>, result: i32) {
         let (mut bytes, count) = (self.send.bytes.take(), result.max(0) as usize);
         if count < bytes.len() {
-            // Also after an error, which the task then meets again. The ring must not wait for room itself: once the
-            // peer has sent its last byte, a thread of the kernel's would do that.
+            // Also after an error, which the task then meets again. The ring must not wait for room: after the
+            // peer's FIN, io_uring would block one of the kernel's workers on it.
             self.send.step.set(Step::Stalled);
             return crate::spawn("send", self.send_rest(Bytes::from(bytes).slice(count..)))
                 .detach();
