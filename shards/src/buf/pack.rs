@@ -19,8 +19,8 @@ use super::home::HomeRef;
 /// the next did not fit, is less than that.
 const PART_DIVISOR: usize = 4;
 
-/// Up to this length the C library copies with vector instructions, beyond it with `rep movsb`. That is no quicker
-/// from memory just written, and valgrind counts each of its bytes: docs/decisions/small-requests.md.
+/// Up to this length the C library copies with vector instructions, beyond it with `rep movsb`. From memory just
+/// written that is slower, and valgrind counts each of its bytes: docs/decisions/small-requests.md.
 const COPY_STEP_BYTES: usize = 2048;
 
 /// Copies of small things, in chunks of one size.

@@ -111,7 +111,8 @@ impl Shard {
         };
         match &context.engine {
             EngineHandle::Native(Shard { inner }) if inner.defers_until_nanos.get().is_some() => {
-                if other.claim_bell() {
+                // Not claimed: a third shard must not wait for the end of this one's poll.
+                if other.sleeps() {
                     drop(inner.operations.begin(Work::Bell(Arc::clone(other))));
                 }
                 true

@@ -145,18 +145,18 @@ impl Queue {
     /// Wakes the shard if it sleeps. Called on any thread, after what is there for the shard has been
     /// published.
     pub(super) fn ring(&self) {
-        if self.claim_bell() {
+        // A look before the exchange: the line stays shared while the shard is awake.
+        if self.sleeps() && self.is_asleep.swap(false, Ordering::Relaxed) {
             // The count overflows after more rings than a process lives.
             let written = rustix::io::write(&self.bell, &1u64.to_ne_bytes());
             assert_eq!(written, Ok(8), "a shard cannot be woken");
         }
     }
 
-    /// Whether the shard sleeps and nobody has rung: then the caller has to.
-    pub(super) fn claim_bell(&self) -> bool {
+    /// Whether the shard sleeps and nobody has rung. Asked after what is there for it has been published.
+    pub(super) fn sleeps(&self) -> bool {
         fence(Ordering::SeqCst);
-        // A look before the exchange: the line stays shared while the shard is awake.
-        self.is_asleep.load(Ordering::Relaxed) && self.is_asleep.swap(false, Ordering::Relaxed)
+        self.is_asleep.load(Ordering::Relaxed)
     }
 
     /// The next of the shard's own tasks.
