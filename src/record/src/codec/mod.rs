@@ -271,27 +271,35 @@ impl<'a> Decompressor<'a> {
     ///
     /// # Errors
     /// `Decompress` for bytes that are not the codec's, `DecompressedTooLarge` at the limit.
+    #[inline]
     pub fn fill(&mut self) -> Result<&[u8], RecordError> {
-        if self.at == self.len {
-            let left = self.bytes_max - self.produced;
-            self.at = 0;
-            self.len = 0;
-            let len = match &mut self.source {
-                Source::Plain(_) => return Ok(&[]),
-                Source::Gzip(source) => source.advance()?,
-                Source::Snappy(source) => source.advance(left)?,
-                Source::Lz4(source) => source.advance()?,
-                Source::Zstd(source) => source.advance()?,
-            };
-            if len as u64 > left {
-                return Err(RecordError::DecompressedTooLarge {
-                    bytes_max: self.bytes_max,
-                });
-            }
-            self.produced += len as u64;
-            self.len = len;
+        if self.at == self.len && !matches!(self.source, Source::Plain(_)) {
+            self.next_chunk()?;
         }
         Ok(self.buffered())
+    }
+
+    /// Never inlined: each place that reads records would carry all four codecs.
+    #[inline(never)]
+    fn next_chunk(&mut self) -> Result<(), RecordError> {
+        let left = self.bytes_max - self.produced;
+        self.at = 0;
+        self.len = 0;
+        let len = match &mut self.source {
+            Source::Plain(_) => 0,
+            Source::Gzip(source) => source.advance()?,
+            Source::Snappy(source) => source.advance(left)?,
+            Source::Lz4(source) => source.advance()?,
+            Source::Zstd(source) => source.advance()?,
+        };
+        if len as u64 > left {
+            return Err(RecordError::DecompressedTooLarge {
+                bytes_max: self.bytes_max,
+            });
+        }
+        self.produced += len as u64;
+        self.len = len;
+        Ok(())
     }
 
     /// What [`Decompressor::fill`] has decompressed and nobody consumed.
