@@ -25,13 +25,16 @@ const KEPT_BYTES_MAX: usize = 128;
 pub(in crate::engine::native) struct InRing {
     socket: Socket,
     receive: Direction,
+    /// What a receive has brought, until the reader takes it.
+    received: Cell<Option<Vec<u8>>>,
     send: Direction,
+    /// What a send reads.
+    sending: RefCell<Vec<u8>>,
 }
 
 #[derive(Default)]
 struct Direction {
     step: Cell<Step>,
-    bytes: RefCell<Vec<u8>>,
     waker: RefCell<Option<Waker>>,
 }
 
@@ -40,8 +43,6 @@ enum Step {
     #[default]
     Idle,
     InRing,
-    /// A receive has ended, and its bytes wait for the reader.
-    Received,
     /// A send has found the socket full, and a task sends the rest.
     Stalled,
     /// The errno. The direction stays failed.
@@ -69,11 +70,12 @@ impl InRing {
     /// `None` without a ring.
     pub(super) fn of(socket: &Socket) -> Option<Rc<Self>> {
         socket.operations.kernel().ring_for_sockets()?;
-        let (socket, (receive, send)) = (socket.clone(), Default::default());
         Some(Rc::new(Self {
-            socket,
-            receive,
-            send,
+            socket: socket.clone(),
+            receive: Direction::default(),
+            received: Cell::new(None),
+            send: Direction::default(),
+            sending: RefCell::default(),
         }))
     }
 
@@ -94,11 +96,10 @@ impl InRing {
     pub(super) fn poll_receive(self: &Rc<Self>, cx: &Context<'_>) -> Poll<io::Result<Vec<u8>>> {
         match self.receive.step.get() {
             Step::Failed(errno) => return Poll::Ready(Err(io::Error::from_raw_os_error(errno))),
-            Step::Received => {
-                self.receive.step.set(Step::Idle);
-                return Poll::Ready(Ok(self.receive.bytes.take()));
-            }
             Step::Idle => {
+                if let Some(bytes) = self.received.take() {
+                    return Poll::Ready(Ok(bytes));
+                }
                 self.receive.step.set(Step::InRing);
                 self.ring().receive(Rc::clone(self));
             }
@@ -108,9 +109,9 @@ impl InRing {
     }
 
     pub(in crate::engine::native) fn received(&self, result: i32, bytes: Vec<u8>) {
-        self.receive.bytes.replace(bytes);
+        self.received.set(Some(bytes));
         self.receive.end(match -result {
-            ..=0 | libc::ENOBUFS | libc::EAGAIN | libc::EINTR => Step::Received,
+            ..=0 | libc::ENOBUFS | libc::EAGAIN | libc::EINTR => Step::Idle,
             errno => Step::Failed(errno),
         });
     }
@@ -121,7 +122,7 @@ impl InRing {
             self.send.step.replace(Step::InRing) == Step::Idle,
             "one send at a time"
         );
-        let mut bytes = self.send.bytes.borrow_mut();
+        let mut bytes = self.sending.borrow_mut();
         bytes.reserve_exact(count);
         bufs.iter().for_each(|buf| bytes.extend_from_slice(buf));
         // SAFETY: the bytes are this socket's, and nothing touches them before `sent`.
@@ -129,18 +130,19 @@ impl InRing {
     }
 
     pub(in crate::engine::native) fn sent(self: Rc<Self>, result: i32) {
-        let (mut bytes, count) = (self.send.bytes.take(), result.max(0) as usize);
+        let (mut bytes, count) = (self.sending.borrow_mut(), result.max(0) as usize);
         if count < bytes.len() {
             // Also after an error, which the task then meets again. The ring must not wait for room: after the
             // peer's FIN, io_uring would block one of the kernel's workers on it.
             self.send.step.set(Step::Stalled);
-            return crate::spawn("send", self.send_rest(Bytes::from(bytes).slice(count..)))
-                .detach();
+            let rest = Bytes::from(std::mem::take(&mut *bytes)).slice(count..);
+            return crate::spawn("send", Rc::clone(&self).send_rest(rest)).detach();
         }
-        if bytes.capacity() <= KEPT_BYTES_MAX {
-            bytes.clear();
-            self.send.bytes.replace(bytes);
+        match bytes.capacity() <= KEPT_BYTES_MAX {
+            true => bytes.clear(),
+            false => *bytes = Vec::new(),
         }
+        drop(bytes);
         self.send.end(Step::Idle);
     }
 
