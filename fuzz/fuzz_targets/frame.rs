@@ -61,8 +61,8 @@ fuzz_target!(|input: &[u8]| {
     );
     assert_eq!(refused.is_none(), ends_between, "{refused:?}");
     for frame in found {
-        if let Ok(frame) = RequestFrame::decode(&frame) {
-            let _ = Request::decode(&frame.header, frame.body);
+        if let Ok(read) = RequestFrame::decode(&frame) {
+            let _ = Request::decode(&read.header, frame.slice(read.body_at..));
         }
     }
 });

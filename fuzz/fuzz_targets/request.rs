@@ -24,14 +24,14 @@ fuzz_target!(init: {
     frame.extend_from_slice(&version.to_be_bytes());
     frame.extend_from_slice(rest);
     let frame = frame.freeze();
-    // Of the header only the client id may be copied: three bytes for each that is not UTF-8.
-    let header_max = 8 * frame.len() + 256;
-    let Ok(frame) = bounded("the header", header_max, || RequestFrame::decode(&frame)) else {
+    // Nothing of the header is copied.
+    let Ok(read) = bounded("the header", 256, || RequestFrame::decode(&frame)) else {
         return;
     };
-    let skimmed = check(api, version, frame.body.clone());
-    let limit = decoded_bytes_max(frame.body.len());
-    let decoded = bounded("a request", limit, || Request::decode(&frame.header, frame.body.clone()));
+    let came = frame.slice(read.body_at..);
+    let skimmed = check(api, version, came.clone());
+    let limit = decoded_bytes_max(came.len());
+    let decoded = bounded("a request", limit, || Request::decode(&read.header, came.clone()));
     if !matches!(api, ApiKey::Produce | ApiKey::Fetch) && skimmed.is_err() {
         assert!(decoded.is_err(), "{api:?} {version}: decoded what the skim refuses");
     }
@@ -41,8 +41,8 @@ fuzz_target!(init: {
     if let Some(body) = encoded(&request, version) {
         // No shorter than the first, so that it may take as much memory.
         let mut padded = body.to_vec();
-        padded.resize(body.len().max(frame.body.len()), 0);
-        let again = Request::decode(&frame.header, padded.into());
+        padded.resize(body.len().max(came.len()), 0);
+        let again = Request::decode(&read.header, padded.into());
         assert_eq!(again.as_ref(), Ok(&request), "{api:?} {version}");
     }
 });

@@ -34,8 +34,9 @@ impl Corpora {
         let Ok(read) = RequestFrame::decode(&whole) else {
             return Ok(());
         };
-        self.put("skim", name, &[&frame[..4], &read.body].concat())?;
-        if let Ok(Request::Produce(request)) = Request::decode(&read.header, read.body) {
+        let body = whole.slice(read.body_at..);
+        self.put("skim", name, &[&frame[..4], &body].concat())?;
+        if let Ok(Request::Produce(request)) = Request::decode(&read.header, body) {
             let partitions = request.topics.iter().flat_map(|topic| &topic.partitions);
             for (index, records) in partitions.filter_map(|p| p.records.as_ref()).enumerate() {
                 self.records(&format!("{name}-{index}"), records)?;

@@ -276,7 +276,9 @@ mod tests {
         let whole = Bytes::copy_from_slice(&frame.bytes()[4..]);
         let read = RequestFrame::decode(&whole).unwrap();
         assert_eq!(read.header.correlation_id, 77);
-        let Request::Produce(request) = Request::decode(&read.header, read.body).unwrap() else {
+        let Request::Produce(request) =
+            Request::decode(&read.header, whole.slice(read.body_at..)).unwrap()
+        else {
             panic!("not a produce request");
         };
         let partitions = &request.topics[0].partitions;
@@ -303,7 +305,9 @@ mod tests {
         frame.stamp(5);
         let whole = Bytes::copy_from_slice(&frame.bytes()[4..]);
         let read = RequestFrame::decode(&whole).unwrap();
-        let Request::Fetch(request) = Request::decode(&read.header, read.body).unwrap() else {
+        let Request::Fetch(request) =
+            Request::decode(&read.header, whole.slice(read.body_at..)).unwrap()
+        else {
             panic!("not a fetch request");
         };
         let offsets: Vec<i64> = request.topics[0]

@@ -68,7 +68,10 @@ impl Topics {
         outbox: &mut Vec<u8>,
         witness: Option<&mut Vec<(u64, u64)>>,
     ) -> anyhow::Result<bool> {
-        let RequestFrame { header, body, .. } = RequestFrame::decode(&frame)?;
+        let RequestFrame {
+            header, body_at, ..
+        } = RequestFrame::decode(&frame)?;
+        let body = frame.slice(body_at..);
         let request = Request::decode(&header, body)?;
         let produces = matches!(request, Request::Produce(_));
         let response = match request {

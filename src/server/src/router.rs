@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use bytes::BytesMut;
+use bytes::{Buf, BytesMut};
 use futures_util::FutureExt;
 use tailwater_broker::fetch::HeldReply;
 use tailwater_broker::produce::Produce;
@@ -156,24 +156,18 @@ impl Service for Router {
     type Request = Incoming;
 
     fn decode(&self, frame: Frame) -> Result<Box<Exchange<Incoming>>, Ending> {
-        let (session, frame_bytes) = (&self.session, frame.bytes.len());
-        let (header, client_id, body) = if session.login.expects_bare_message() {
-            // A message of a login that came without a request around it: as if it had one.
-            let body = SaslAuthenticateRequest::default().with_auth_bytes(frame.bytes);
-            (
-                sasl_authenticate::BARE,
-                None,
-                Request::SaslAuthenticate(body),
-            )
+        let (session, mut bytes) = (&self.session, frame.bytes);
+        let frame_bytes = bytes.len();
+        // A message of a login may come without a request around it: it is taken as if it had one.
+        let is_bare = session.login.expects_bare_message();
+        let (header, client_id) = if is_bare {
+            (sasl_authenticate::BARE, None)
         } else {
-            let read = RequestFrame::decode(&frame.bytes)?;
+            let read = RequestFrame::decode(&bytes)?;
             session.login.admit(read.header.api)?;
-            let client_id = session.client_id(read.client_id);
-            (
-                read.header,
-                client_id,
-                Request::decode(&read.header, read.body)?,
-            )
+            let known = (read.header, session.client_id(read.client_id));
+            bytes.advance(read.body_at);
+            known
         };
         // The room first, so that the parts are written where they stay.
         let room = Box::new_uninit();
@@ -186,12 +180,19 @@ impl Service for Router {
         };
         let request = Incoming {
             context,
-            body: Some(body),
+            body: None,
             produce: None,
         };
         let stages = Stages::new(header.api, frame.began, frame.read);
         let exchange = Exchange::new(request, Api::of(header.api).begins, frame_bytes, stages);
-        Ok(Box::write(room, exchange))
+        let mut exchange = Box::write(room, exchange);
+        exchange.request.body = Some(match is_bare {
+            true => {
+                Request::SaslAuthenticate(SaslAuthenticateRequest::default().with_auth_bytes(bytes))
+            }
+            false => Request::decode(&header, bytes)?,
+        });
+        Ok(exchange)
     }
 
     fn begin(&self, exchange: &mut Exchange<Incoming>) -> bool {

@@ -56,7 +56,7 @@ fn produce(partitions: usize, record_bytes: usize) {
         || {
             let whole = black_box(frame.clone());
             let decoded = RequestFrame::decode(&whole).unwrap();
-            let request = Request::decode(&decoded.header, decoded.body).unwrap();
+            let request = Request::decode(&decoded.header, whole.slice(decoded.body_at..)).unwrap();
             let Request::Produce(request) = &request else {
                 panic!("a produce request")
             };
@@ -106,7 +106,7 @@ fn metadata(names: usize) {
     measure(&format!("metadata skim and decode, {names} names"), || {
         let whole = black_box(frame.clone());
         let decoded = RequestFrame::decode(&whole).unwrap();
-        black_box(Request::decode(&decoded.header, decoded.body).unwrap());
+        black_box(Request::decode(&decoded.header, whole.slice(decoded.body_at..)).unwrap());
     });
 }
 

@@ -1,6 +1,6 @@
 //! The header before each request and each answer.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, BytesMut};
 
 use crate::api::ApiKey;
 use crate::error::WireError;
@@ -24,8 +24,8 @@ pub struct RequestFrame<'a> {
     pub header: RequestHeader,
     /// The client's name for itself, as it came: it may be no UTF-8.
     pub client_id: Option<&'a [u8]>,
-    /// The body: a slice of the frame.
-    pub body: Bytes,
+    /// Where in the frame the body begins.
+    pub body_at: usize,
 }
 
 impl<'a> RequestFrame<'a> {
@@ -33,8 +33,8 @@ impl<'a> RequestFrame<'a> {
     ///
     /// An unknown API or version is an error (Kafka closes the connection), except for a version
     /// of ApiVersions that is not served: that is to be answered.
-    pub fn decode(frame: &'a Bytes) -> Result<Self, WireError> {
-        // Only the client id is kept, as a slice: the header costs no memory of its own.
+    pub fn decode(frame: &'a [u8]) -> Result<Self, WireError> {
+        // The header costs no memory of its own.
         let mut reader = Reader::new(frame, usize::MAX);
         let api = ApiKey::try_from(reader.i16()?)?;
         let version = reader.i16()?;
@@ -47,7 +47,6 @@ impl<'a> RequestFrame<'a> {
         if api.is_flexible(version) {
             reader.tagged(|_, _| Ok(false))?;
         }
-        let body = frame.slice(reader.at()..);
         Ok(RequestFrame {
             header: RequestHeader {
                 api,
@@ -55,7 +54,7 @@ impl<'a> RequestFrame<'a> {
                 correlation_id,
             },
             client_id,
-            body,
+            body_at: reader.at(),
         })
     }
 }
@@ -73,6 +72,7 @@ impl RequestHeader {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
     use kafka_protocol::messages::RequestHeader as CodecHeader;
     use kafka_protocol::protocol::Encodable;
     use proptest::prelude::*;
@@ -114,7 +114,7 @@ mod tests {
                     }
                 );
                 assert_eq!(frame.client_id, client_id.as_deref().map(str::as_bytes));
-                assert_eq!(frame.body, "body");
+                assert_eq!(whole.slice(frame.body_at..), "body");
             }
         }
     }
