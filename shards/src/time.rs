@@ -62,6 +62,7 @@ pub fn now() -> Instant {
 }
 
 /// The shard's last reading of the clock, no earlier than the current poll's start: [`now`] without a look at it.
+#[inline]
 pub fn poll_began() -> Instant {
     context::with(|context| match &context.engine {
         EngineHandle::Native(shard) => Instant(shard.poll_began_nanos()),

@@ -37,6 +37,12 @@ macro_rules! stages {
             /// All of them, in the order in which a request passes them.
             pub const ALL: &'static [Stage] = &[$(Stage::$variant,)+];
 
+            /// Visits them in that order. Not a loop, which would cost a request as much as what is done in it.
+            #[inline(always)]
+            fn each(mut visit: impl FnMut(Stage)) {
+                $(visit(Stage::$variant);)+
+            }
+
             /// The name in metrics.
             pub const fn name(self) -> &'static str {
                 match self {
@@ -142,14 +148,17 @@ impl Kind {
         let bucket = bucket_of(times.total());
         add(&self.totals[bucket], 1);
         let sums = &self.stages_of_totals[bucket];
-        for (place, &nanos) in times.nanos.iter().enumerate() {
-            if nanos > 0 {
-                add(&sums[place], nanos);
-                add(&self.stages[place][bucket_of(nanos)], 1);
-            } else if times.passed & 1 << place != 0 {
-                add(&self.stages[place][0], 1);
-            }
-        }
+        Stage::each(
+            #[inline(always)]
+            |stage| match times.of(stage) {
+                None => {}
+                Some(0) => add(&self.stages[stage as usize][0], 1),
+                Some(nanos) => {
+                    add(&sums[stage as usize], nanos);
+                    add(&self.stages[stage as usize][bucket_of(nanos)], 1);
+                }
+            },
+        );
     }
 }
 

@@ -33,6 +33,7 @@ impl Budget {
     }
 
     /// So many bytes of that pool, unless they would have to be waited for.
+    #[inline]
     pub fn try_take(&self, pool: usize, bytes: u64) -> Option<Permit> {
         self.inner.pools[pool].try_acquire(bytes)
     }

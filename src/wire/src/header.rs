@@ -33,6 +33,7 @@ impl<'a> RequestFrame<'a> {
     ///
     /// An unknown API or version is an error (Kafka closes the connection), except for a version
     /// of ApiVersions that is not served: that is to be answered.
+    #[inline]
     pub fn decode(frame: &'a [u8]) -> Result<Self, WireError> {
         // The header costs no memory of its own.
         let mut reader = Reader::new(frame, usize::MAX);
@@ -60,10 +61,9 @@ impl<'a> RequestFrame<'a> {
 }
 
 impl RequestHeader {
-    /// Begins the answer: a length yet to be set, and the header.
+    /// Begins the answer: four zeros for a length yet to be set, and the header.
     pub(crate) fn begin_answer(&self, buffer: &mut BytesMut) {
-        buffer.put_i32(0);
-        buffer.put_i32(self.correlation_id);
+        buffer.put_u64(self.correlation_id.cast_unsigned().into());
         if self.api.response_header_is_flexible(self.version) {
             buffer.put_u8(0);
         }

@@ -56,6 +56,7 @@ impl Produce {
     }
 
     /// Checks what the request has for one partition: exactly one batch, or it is refused.
+    #[inline]
     pub fn add(&mut self, topic: TopicTarget, partition: i32, records: Bytes) {
         let part = match self.check(topic, partition, records) {
             Ok(open) => Part::Open(open),
@@ -113,6 +114,7 @@ impl Produce {
     }
 
     /// Ready when what `acks` promises holds: with acks=0, once each owner has taken or refused its batches.
+    #[inline]
     pub fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         // First, while no other owner's outcome is among the parts: a failure of this wait is not theirs.
         ready!(self.all.poll_acknowledged(&mut self.until, cx));

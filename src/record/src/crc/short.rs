@@ -5,6 +5,7 @@
 use std::arch::x86_64::{
     _mm_clmulepi64_si128, _mm_crc32_u8, _mm_crc32_u64, _mm_cvtsi64_si128, _mm_cvtsi128_si64,
 };
+use std::sync::LazyLock;
 
 use super::{ONE, POLYNOMIAL};
 
@@ -14,10 +15,12 @@ const LANE_WORDS: usize = 14;
 
 /// `None` where the library does as well.
 pub(super) fn crc32c(bytes: &[u8]) -> Option<u32> {
-    let suits = bytes.len() <= BYTES_MAX
-        && is_x86_feature_detected!("sse4.2")
-        && is_x86_feature_detected!("pclmulqdq")
-        && !(is_x86_feature_detected!("avx512vl") && is_x86_feature_detected!("vpclmulqdq"));
+    static PAYS: LazyLock<bool> = LazyLock::new(|| {
+        is_x86_feature_detected!("sse4.2")
+            && is_x86_feature_detected!("pclmulqdq")
+            && !(is_x86_feature_detected!("avx512vl") && is_x86_feature_detected!("vpclmulqdq"))
+    });
+    let suits = bytes.len() <= BYTES_MAX && *PAYS;
     // SAFETY: the processor has the two features, which is all that the function demands.
     suits.then(|| unsafe { in_lanes(bytes) })
 }

@@ -144,7 +144,9 @@ fn write(
         let partitions = topic.partitions.iter().map(|asked| {
             let part = parts.next().expect("the broker answers each part");
             let answer = partition(shard, &topic.topic, asked.index, part);
-            leaders.extend(answer.current_leader);
+            if let Some(leader) = answer.current_leader {
+                leaders.push(leader);
+            }
             answer
         });
         answer.topic(&topic.topic, partitions);

@@ -113,8 +113,8 @@ impl Wal {
     async fn wait_for_company(&self) {
         let has_company = self.outbox.in_flight.get() > 0 && !self.gather.borrow().is_empty();
         if has_company
-            && !self.stages_next()
             && let Some(next) = self.outbox.spacing.next()
+            && !self.stages_next()
         {
             sleep_until(next).await;
         }
@@ -141,7 +141,8 @@ impl Wal {
     }
 
     fn next_step(&self) -> Step {
-        if self.is_far_ahead() {
+        let is_empty = self.gather.borrow().is_empty();
+        if (is_empty && !self.progress.borrow().is_settled()) || self.is_far_ahead() {
             return Step::Wait;
         }
         if self.outbox.in_flight.get() >= self.limits.commits_in_flight_max {
@@ -153,24 +154,23 @@ impl Wal {
                 return Step::WaitUntil(next);
             }
         }
+        if is_empty {
+            return self.step_when_settled();
+        }
         if let Some(outgoing) = self.next_commit() {
             return Step::Commit(outgoing);
         }
-        let waiting = !self.gather.borrow().is_empty();
-        let settled = self.progress.borrow().is_settled();
-        let uncovered = {
-            let chain = self.chain.get();
-            self.is_uncovered(&chain)
-        };
-        match (waiting, settled, uncovered) {
-            (true, ..) | (false, false, _) => Step::Wait,
-            (false, true, true) if self.stopping.get() => match self.cover() {
-                Some(outgoing) => Step::Commit(outgoing),
-                None => Step::Stop,
-            },
-            (false, true, true) => Step::CoverSoon,
-            (false, true, false) if self.stopping.get() => Step::Stop,
-            (false, true, false) => Step::Wait,
+        // What has gathered finds no place yet.
+        Step::Wait
+    }
+
+    /// Nothing has gathered, and every commit is durable.
+    fn step_when_settled(&self) -> Step {
+        match (self.is_uncovered(&self.chain.get()), self.stopping.get()) {
+            (true, true) => self.cover().map_or(Step::Stop, Step::Commit),
+            (true, false) => Step::CoverSoon,
+            (false, true) => Step::Stop,
+            (false, false) => Step::Wait,
         }
     }
 
