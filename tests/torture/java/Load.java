@@ -80,6 +80,7 @@ public final class Load {
         private final int id;
         private final String topic;
         private final int partitions;
+        private final int inFlightMax;
         private final Semaphore room;
         private final Properties config = new Properties();
         private volatile boolean finishing;
@@ -88,7 +89,8 @@ public final class Load {
             id = Integer.parseInt(words[1]);
             topic = words[2];
             partitions = Integer.parseInt(words[3]);
-            room = new Semaphore(Integer.parseInt(words[6]));
+            inFlightMax = Integer.parseInt(words[6]);
+            room = new Semaphore(inFlightMax);
             setDaemon(true);
             config.put("bootstrap.servers", bootstrap);
             config.put("acks", "all");
@@ -117,13 +119,15 @@ public final class Load {
                     long sent = number++;
                     var record = new ProducerRecord<byte[], byte[]>(topic, (int) (sent % partitions), null, value(seed, id, sent));
                     producer.send(record, (where, error) -> {
-                        room.release();
                         OUT.add(error == null
                                 ? "ack " + id + " " + sent + " " + where.partition() + " " + where.offset()
                                 : "error " + id + " " + sent + " " + error);
+                        room.release();
                     });
                 }
                 producer.flush();
+                // Only then has each answer been told.
+                room.acquire(inFlightMax);
                 OUT.add("done " + id + " " + number);
             } catch (InterruptedException end) {
                 OUT.add("error " + id + " " + number + " interrupted");
