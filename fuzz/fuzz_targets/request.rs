@@ -43,6 +43,10 @@ fuzz_target!(init: {
         let mut padded = body.to_vec();
         padded.resize(body.len().max(came.len()), 0);
         let again = Request::decode(&read.header, padded.into());
-        assert_eq!(again.as_ref(), Ok(&request), "{api:?} {version}");
+        let first = Ok(request);
+        // A quota may be NaN, which equals nothing, but is printed the same each time.
+        if again != first {
+            assert_eq!(format!("{again:?}"), format!("{first:?}"), "{api:?} {version}");
+        }
     }
 });
