@@ -311,9 +311,6 @@ impl Partition {
     /// What has yet to happen before everything below `offset` may be acknowledged: a commit, and how far
     /// it has to come.
     pub(crate) fn owes(&self, acks: Acks, offset: i64) -> Option<(Ticket, End)> {
-        if planted::is(Planted::AckOneBeforeWrite) && acks == Acks::Leader {
-            return None;
-        }
         let end = acknowledged(acks, self.write_caching())?;
         let passed = match end {
             End::Written => self.log.written_end().0,
@@ -462,18 +459,22 @@ impl Partition {
         self.last_stable_offset
             .set(LastStableOffset(stable.max(log_start)));
         let bytes = self.take_visible(self.high_watermark.get());
-        let moved = planted::twist(Planted::FetchNotWoken, moved, |_| false);
         if moved || trimmed {
-            match self
-                .bulletin
-                .get()
-                .filter(|held| Arc::strong_count(held) > 1)
-            {
-                Some(bulletin) => bulletin.post(self, before, bytes),
-                None => self.take_notice_down(),
-            }
-            self.mark_all(|marker| marker.mark(bytes));
+            self.tell_fetches(before, bytes);
         }
+    }
+
+    /// An end has moved: the high watermark from `before` by so many bytes, or the log start.
+    fn tell_fetches(&self, before: i64, bytes: u64) {
+        if planted::is(Planted::FetchNotWoken) && bytes > 0 {
+            return;
+        }
+        let bulletin = self.bulletin.get();
+        match bulletin.filter(|held| Arc::strong_count(held) > 1) {
+            Some(bulletin) => bulletin.post(self, before, bytes),
+            None => self.take_notice_down(),
+        }
+        self.mark_all(|marker| marker.mark(bytes));
     }
 
     /// The bytes that have become visible since the last time.

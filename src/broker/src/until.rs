@@ -12,6 +12,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
+use tailwater_shards::planted::{self, Planted};
 use tailwater_shards::{Instant, Sleep, poll_began, sleep_until};
 use tailwater_storage::{CommitTimes, Reached, Ticket};
 
@@ -35,6 +36,10 @@ impl Partition {
 impl Position {
     /// What has yet to happen: a commit, and how far it has to come.
     fn owes(&self, broker: &Inner, acks: Acks) -> Option<(Ticket, End)> {
+        let acks = planted::twist(Planted::AckOneBeforeWrite, acks, |acks| match acks {
+            Acks::Leader => Acks::None,
+            others => others,
+        });
         let ticket = match self {
             Self::Records(partition, offset) => return partition.owes(acks, *offset),
             Self::LogStart(partition, offset) => partition.log().ticket_of_log_start(*offset),

@@ -103,8 +103,7 @@ pub(crate) async fn control(broker: Rc<Inner>, request: ControllerRequest) -> Co
     }
     if !changes.is_empty() {
         let position = Position::Metadata(broker.storage.metadata_end());
-        let early = changes.iter().any(is_answered_early);
-        if !early {
+        if !changes.iter().any(is_answered_early) {
             Until::durable(&broker, position).await?;
         }
         publish(&broker, service, changes).await;

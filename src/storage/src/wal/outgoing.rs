@@ -204,7 +204,7 @@ impl Wal {
         } = outgoing;
         let (file, began) = (placement.file.handle(), poll_began());
         let noted = |at| ids.clone().for_each(|id| self.times.written(id, at));
-        let written = if at_once && !planted::is(Planted::AckBeforeSync) {
+        let written = if planted::twist(Planted::AckBeforeSync, at_once, |_| false) {
             file.write_durable_noting(IoClass::Commit, placement.position, &buf, noted)
                 .await
         } else {
