@@ -28,20 +28,20 @@ fuzz_target!(init: {
     let Ok(read) = bounded("the header", 256, || RequestFrame::decode(&frame)) else {
         return;
     };
-    let came = frame.slice(read.body_at..);
-    let skimmed = check(api, version, came.clone());
-    let limit = decoded_bytes_max(came.len());
-    let decoded = bounded("a request", limit, || Request::decode(&read.header, came.clone()));
+    let body = frame.slice(read.body_at..);
+    let skimmed = check(api, version, body.clone());
+    let limit = decoded_bytes_max(body.len());
+    let decoded = bounded("a request", limit, || Request::decode(&read.header, body.clone()));
     if !matches!(api, ApiKey::Produce | ApiKey::Fetch) && skimmed.is_err() {
         assert!(decoded.is_err(), "{api:?} {version}: decoded what the skim refuses");
     }
     let Ok(request) = decoded else {
         return;
     };
-    if let Some(body) = encoded(&request, version) {
+    if let Some(written) = encoded(&request, version) {
         // No shorter than the first, so that it may take as much memory.
-        let mut padded = body.to_vec();
-        padded.resize(body.len().max(came.len()), 0);
+        let mut padded = written.to_vec();
+        padded.resize(written.len().max(body.len()), 0);
         let again = Request::decode(&read.header, padded.into());
         let first = Ok(request);
         // A quota may be NaN, which equals nothing, but is printed the same each time.

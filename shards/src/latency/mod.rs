@@ -37,7 +37,7 @@ macro_rules! stages {
             /// All of them, in the order in which a request passes them.
             pub const ALL: &'static [Stage] = &[$(Stage::$variant,)+];
 
-            /// Visits them in that order. Not a loop, which would cost a request as much as what is done in it.
+            /// Visits them in that order, unrolled: a loop would double the instructions of recording a request.
             #[inline(always)]
             fn each(mut visit: impl FnMut(Stage)) {
                 $(visit(Stage::$variant);)+

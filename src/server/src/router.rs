@@ -165,11 +165,12 @@ impl Service for Router {
         } else {
             let read = RequestFrame::decode(&bytes)?;
             session.login.admit(read.header.api)?;
-            let known = (read.header, session.client_id(read.client_id));
+            let (header, client_id) = (read.header, session.client_id(read.client_id));
+            // From here on the bytes are the body's.
             bytes.advance(read.body_at);
-            known
+            (header, client_id)
         };
-        // The room first, so that the parts are written where they stay.
+        // The room first and the body last, so that the parts are written where they stay.
         let room = Box::new_uninit();
         let context = RequestContext {
             header,

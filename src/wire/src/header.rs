@@ -63,6 +63,7 @@ impl<'a> RequestFrame<'a> {
 impl RequestHeader {
     /// Begins the answer: four zeros for a length yet to be set, and the header.
     pub(crate) fn begin_answer(&self, buffer: &mut BytesMut) {
+        // One write for two fields: the length is the upper half.
         buffer.put_u64(self.correlation_id.cast_unsigned().into());
         if self.api.response_header_is_flexible(self.version) {
             buffer.put_u8(0);

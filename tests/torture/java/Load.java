@@ -126,7 +126,7 @@ public final class Load {
                     });
                 }
                 producer.flush();
-                // Only then has each answer been told.
+                // Each callback gives one permit back: with all permits, all answers have been told.
                 room.acquire(inFlightMax);
                 OUT.add("done " + id + " " + number);
             } catch (InterruptedException end) {

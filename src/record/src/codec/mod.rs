@@ -286,7 +286,7 @@ impl<'a> Decompressor<'a> {
         self.at = 0;
         self.len = 0;
         let len = match &mut self.source {
-            Source::Plain(_) => 0,
+            Source::Plain(_) => unreachable!("plain bytes are one chunk"),
             Source::Gzip(source) => source.advance()?,
             Source::Snappy(source) => source.advance(left)?,
             Source::Lz4(source) => source.advance()?,

@@ -15,13 +15,13 @@ const LANE_WORDS: usize = 14;
 
 /// `None` where the library does as well.
 pub(super) fn crc32c(bytes: &[u8]) -> Option<u32> {
-    static PAYS: LazyLock<bool> = LazyLock::new(|| {
+    static CAN_AND_PAYS: LazyLock<bool> = LazyLock::new(|| {
         is_x86_feature_detected!("sse4.2")
             && is_x86_feature_detected!("pclmulqdq")
             && !(is_x86_feature_detected!("avx512vl") && is_x86_feature_detected!("vpclmulqdq"))
     });
-    let suits = bytes.len() <= BYTES_MAX && *PAYS;
-    // SAFETY: the processor has the two features, which is all that the function demands.
+    let suits = bytes.len() <= BYTES_MAX && *CAN_AND_PAYS;
+    // SAFETY: `CAN_AND_PAYS` has found the two features, which are all that the function demands.
     suits.then(|| unsafe { in_lanes(bytes) })
 }
 

@@ -1,7 +1,8 @@
 //! The flusher: as soon as a commit may go to the disk, it takes what has gathered.
 //!
-//! At most `commits_in_flight_max` commits are on their way; what gathers meanwhile is the next one. No
-//! linger, but where commits are held up: see [`super::spacing`]. What becomes of a commit then is the business of [`super::outgoing`].
+//! At most `commits_in_flight_max` writes are on their way; the items that gather meanwhile are the next commit.
+//! The flusher waits for more items only while the host holds commits up ([`super::spacing`]). It builds further
+//! commits only for the staging ring. [`super::outgoing`] writes the commits.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -142,6 +143,7 @@ impl Wal {
 
     fn next_step(&self) -> Step {
         let is_empty = self.gather.borrow().is_empty();
+        // In both cases the end of a commit that is on its way rings the flusher.
         if (is_empty && !self.progress.borrow().is_settled()) || self.is_far_ahead() {
             return Step::Wait;
         }
@@ -160,7 +162,7 @@ impl Wal {
         if let Some(outgoing) = self.next_commit() {
             return Step::Commit(outgoing);
         }
-        // What has gathered finds no place yet.
+        // The WAL has no place for the gathered items yet.
         Step::Wait
     }
 

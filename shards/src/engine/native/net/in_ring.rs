@@ -25,10 +25,10 @@ const KEPT_BYTES_MAX: usize = 128;
 pub(in crate::engine::native) struct InRing {
     socket: Socket,
     receive: Direction,
-    /// What a receive has brought, until the reader takes it.
-    received: Cell<Option<Vec<u8>>>,
+    /// The bytes of the last receive, until the reader takes them.
+    arrived: Cell<Option<Vec<u8>>>,
     send: Direction,
-    /// What a send reads.
+    /// The bytes of the send that is in the ring.
     sending: RefCell<Vec<u8>>,
 }
 
@@ -40,6 +40,7 @@ struct Direction {
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum Step {
+    /// The ring has no operation of this direction.
     #[default]
     Idle,
     InRing,
@@ -73,7 +74,7 @@ impl InRing {
         Some(Rc::new(Self {
             socket: socket.clone(),
             receive: Direction::default(),
-            received: Cell::new(None),
+            arrived: Cell::new(None),
             send: Direction::default(),
             sending: RefCell::default(),
         }))
@@ -97,7 +98,7 @@ impl InRing {
         match self.receive.step.get() {
             Step::Failed(errno) => return Poll::Ready(Err(io::Error::from_raw_os_error(errno))),
             Step::Idle => {
-                if let Some(bytes) = self.received.take() {
+                if let Some(bytes) = self.arrived.take() {
                     return Poll::Ready(Ok(bytes));
                 }
                 self.receive.step.set(Step::InRing);
@@ -109,7 +110,7 @@ impl InRing {
     }
 
     pub(in crate::engine::native) fn received(&self, result: i32, bytes: Vec<u8>) {
-        self.received.set(Some(bytes));
+        self.arrived.set(Some(bytes));
         self.receive.end(match -result {
             ..=0 | libc::ENOBUFS | libc::EAGAIN | libc::EINTR => Step::Idle,
             errno => Step::Failed(errno),
