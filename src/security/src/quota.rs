@@ -15,6 +15,9 @@ const STALE_MAX: usize = 1024;
 /// Nor are debts remembered of more that nobody is served for.
 const OWING_MAX: usize = 100_000;
 
+/// Nothing takes longer to pay for: 31 years, far from the end of the clock.
+const COST_NS_MAX: f64 = 1e18;
+
 /// One quota's use.
 #[derive(Debug, Default)]
 pub struct Bucket {
@@ -30,7 +33,7 @@ impl Bucket {
     /// Uses so much of a quota of `rate` a second. How long its user is to wait: what was used beyond the
     /// window, divided by the rate, as in Kafka.
     pub fn take(&self, used: f64, rate: f64, window: Duration, now_ns: u64) -> Duration {
-        let cost = (used / rate * 1e9).clamp(0.0, 1e18) as u64;
+        let cost = (used / rate * 1e9).clamp(0.0, COST_NS_MAX) as u64;
         let window = u64::try_from(window.as_nanos()).unwrap_or(u64::MAX);
         let take = |paid_at: u64| Some(paid_at.max(now_ns).saturating_add(cost));
         let (relaxed, order) = (Ordering::Relaxed, Ordering::Relaxed);
@@ -38,6 +41,16 @@ impl Bucket {
         let paid_at = before.unwrap_or_else(|paid_at| paid_at).max(now_ns);
         let paid_at = paid_at.saturating_add(cost);
         Duration::from_nanos(paid_at.saturating_sub(now_ns).saturating_sub(window))
+    }
+
+    /// What is still owed takes `factor` times as long to pay for.
+    fn stretch(&self, factor: f64, now_ns: u64) {
+        let stretch = |paid_at: u64| {
+            let owed = paid_at.checked_sub(now_ns).filter(|owed| *owed > 0)? as f64 * factor;
+            Some(now_ns.saturating_add(owed.min(COST_NS_MAX) as u64))
+        };
+        let order = Ordering::Relaxed;
+        let _owed_anything = self.paid_at_ns.fetch_update(order, order, stretch);
     }
 
     /// How long its user is to wait before they may use any more.
@@ -54,26 +67,39 @@ impl Bucket {
 /// The buckets of all entities that are served now. Shared by all shards; looked at when somebody connects or a
 /// quota changes.
 #[derive(Debug, Default)]
-pub struct Buckets(Mutex<BTreeMap<(QuotaKey, Entity), Arc<Bucket>>>);
+pub struct Buckets(Mutex<BTreeMap<(QuotaKey, Entity), Kept>>);
+
+#[derive(Debug)]
+struct Kept {
+    bucket: Arc<Bucket>,
+    /// The rate at which its debt was reckoned.
+    rate: f64,
+}
 
 impl Buckets {
     /// The bucket of an entity, whoever uses it. It stays until all that was used is paid for: who goes and comes
-    /// again owes the same.
-    pub fn of(&self, key: QuotaKey, entity: &Entity, now_ns: u64) -> Arc<Bucket> {
+    /// again owes the same. A debt is paid at the `rate` of now, as in Kafka: a quota that is raised frees its user.
+    pub fn of(&self, key: QuotaKey, entity: &Entity, rate: f64, now_ns: u64) -> Arc<Bucket> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(bucket) = all.get(&(key, entity.clone())) {
-            return Arc::clone(bucket);
+        if let Some(kept) = all.get_mut(&(key, entity.clone())) {
+            if kept.rate != rate {
+                kept.bucket.stretch(kept.rate / rate, now_ns);
+                kept.rate = rate;
+            }
+            return Arc::clone(&kept.bucket);
         }
         if all.len() >= STALE_MAX {
-            let is_used = |bucket: &Arc<Bucket>| Arc::strong_count(bucket) > 1;
-            all.retain(|_, bucket| is_used(bucket) || bucket.owes(now_ns));
+            let is_used = |kept: &Kept| Arc::strong_count(&kept.bucket) > 1;
+            all.retain(|_, kept| is_used(kept) || kept.bucket.owes(now_ns));
             if all.len() >= OWING_MAX {
-                all.retain(|_, bucket| is_used(bucket));
+                all.retain(|_, kept| is_used(kept));
             }
         }
-        let bucket = Arc::new(Bucket::default());
-        all.insert((key, entity.clone()), Arc::clone(&bucket));
-        bucket
+        let bucket = Arc::default();
+        let kept = all
+            .entry((key, entity.clone()))
+            .or_insert(Kept { bucket, rate });
+        Arc::clone(&kept.bucket)
     }
 }
 
@@ -102,8 +128,11 @@ mod tests {
     fn all_of_an_entity_share_one_bucket_and_who_comes_again_owes_the_same() {
         let buckets = Buckets::default();
         let entity = Entity::default();
-        let one = buckets.of(QuotaKey::Fetch, &entity, 0);
-        assert!(Arc::ptr_eq(&one, &buckets.of(QuotaKey::Fetch, &entity, 0)));
+        let one = buckets.of(QuotaKey::Fetch, &entity, 1.0, 0);
+        assert!(Arc::ptr_eq(
+            &one,
+            &buckets.of(QuotaKey::Fetch, &entity, 1.0, 0)
+        ));
         one.take(100.0, 1.0, WINDOW, 0);
         drop(one);
         for number in 0..STALE_MAX {
@@ -112,9 +141,21 @@ mod tests {
                 user,
                 ..Entity::default()
             };
-            buckets.of(QuotaKey::Fetch, &other, SECOND);
+            buckets.of(QuotaKey::Fetch, &other, 1.0, SECOND);
         }
-        let again = buckets.of(QuotaKey::Fetch, &entity, SECOND);
+        let again = buckets.of(QuotaKey::Fetch, &entity, 1.0, SECOND);
         assert_eq!(again.wait(WINDOW, SECOND), Duration::from_secs(89));
+    }
+
+    #[test]
+    fn a_debt_is_paid_at_the_rate_of_now() {
+        let (buckets, entity) = (Buckets::default(), Entity::default());
+        let at = |rate| buckets.of(QuotaKey::Produce, &entity, rate, 0);
+        let wait = at(10.0).take(500_000.0, 10.0, WINDOW, 0);
+        assert_eq!(wait, Duration::from_secs(49_990));
+        assert_eq!(at(5.0).wait(WINDOW, 0), Duration::from_secs(99_990));
+        assert_eq!(at(10_240.0).wait(WINDOW, 0).as_secs(), 38);
+        assert_eq!(at(f64::INFINITY).wait(WINDOW, 0), Duration::ZERO);
+        assert_eq!(at(1.0).wait(WINDOW, 0), Duration::ZERO);
     }
 }

@@ -51,10 +51,8 @@ impl Usage {
             let table = &image.security().quotas;
             let quotas = QuotaKey::ALL.map(|key| {
                 let (sharing, rate) = table.of_client(key, principal.name(), client)?;
-                Some((
-                    shard.guard.buckets.of(key, &sharing, now().as_nanos()),
-                    rate,
-                ))
+                let at = now().as_nanos();
+                Some((shard.guard.buckets.of(key, &sharing, rate, at), rate))
             });
             let is_timed = quotas
                 .get(QuotaKey::Request as usize)
