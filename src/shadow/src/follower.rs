@@ -215,11 +215,10 @@ impl Follower {
             .as_ref()
             .is_some_and(|before| before.problem == problem);
         state.has_gaps |= is_repeated && matches!(problem, Problem::Gap { .. });
-        // Leaders move all the time, and a connection's failure is told once for all its partitions.
-        if !is_repeated && !problem.doubts_routes() && self.replica.follows() {
+        let (pause, is_news) = next_pause(before.map(|before| before.pause), &problem, is_repeated);
+        if is_news && self.replica.follows() {
             tracing::warn!(topic = %self.topic, partition = self.index(), "shadow: {problem}");
         }
-        let pause = before.map_or(PAUSE_MIN, |before| (before.pause * 2).min(PAUSE_MAX));
         state.trouble = Some(Trouble {
             problem,
             pause,
@@ -267,5 +266,43 @@ impl Follower {
         }
         progress.problem = problem.map(|problem| format!("partition {}: {problem}", self.index()));
         progress
+    }
+}
+
+/// The pause after a problem, which doubles the one `before`; and whether the log is to tell of the problem.
+fn next_pause(before: Option<Duration>, problem: &Problem, is_repeated: bool) -> (Duration, bool) {
+    let pause = before.map_or(PAUSE_MIN, |before| (before * 2).min(PAUSE_MAX));
+    let is_news = match problem {
+        // A connection's failure is told once for all its partitions.
+        Problem::Source(_) => false,
+        // Leaders move all the time: a refusal is told when the trouble has lasted some seconds.
+        _ if problem.doubts_routes() => {
+            pause == PAUSE_MAX && (before < Some(pause) || !is_repeated)
+        }
+        _ => !is_repeated,
+    };
+    (pause, is_news)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// After how many failures in a row the log tells of the problem.
+    fn told_after(problem: &Problem) -> Vec<usize> {
+        let mut before = None;
+        let is_told = |count: &usize| {
+            let (pause, is_news) = next_pause(before, problem, *count > 1);
+            before = Some(pause);
+            is_news
+        };
+        (1..20).filter(is_told).collect()
+    }
+
+    #[test]
+    fn a_refusal_that_lasts_is_told_once_and_one_that_passes_is_not() {
+        assert_eq!(told_after(&Problem::Refused(75)), [8]);
+        assert_eq!(told_after(&Problem::MayNotRead), [1]);
+        assert!(told_after(&Problem::Source(String::new())).is_empty());
     }
 }
