@@ -4,13 +4,11 @@
 //! with the task's name, counted, and handed to whoever awaits the task.
 
 use std::any::Any;
-use std::cell::Cell;
 use std::fmt;
 use std::future::Future;
 use std::net::IpAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::Pin;
-use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -37,7 +35,6 @@ pub struct TaskPanicked {
 #[must_use = "dropping a task cancels it: await, keep or detach it"]
 pub struct Task<T> {
     handle: Handle<T>,
-    finished: Rc<Cell<bool>>,
 }
 
 enum Handle<T> {
@@ -54,11 +51,6 @@ impl<T: 'static> Task<T> {
             Handle::Native(handle) => handle.detach(),
             Handle::Sim(handle) => handle.detach(),
         }
-    }
-
-    /// Whether the task has ended, by returning or by a panic.
-    pub fn is_finished(&self) -> bool {
-        self.finished.get()
     }
 }
 
@@ -78,9 +70,7 @@ impl<T: 'static> Future for Task<T> {
 
 impl<T> fmt::Debug for Task<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Task")
-            .field("finished", &self.finished.get())
-            .finish_non_exhaustive()
+        f.debug_struct("Task").finish_non_exhaustive()
     }
 }
 
@@ -126,13 +116,12 @@ where
     F: Future + 'static,
 {
     let caught = CatchPanic::new(name, future);
-    let finished = Rc::clone(&caught.finished);
     let handle = context::with(|context| match &context.engine {
         EngineHandle::Glommio(shard) => Handle::Glommio(shard.spawn(name, caught)),
         EngineHandle::Native(shard) => Handle::Native(shard.spawn(name, user, caught)),
         EngineHandle::Sim(shard) => Handle::Sim(shard.spawn(name, caught)),
     });
-    Task { handle, finished }
+    Task { handle }
 }
 
 /// Lets every other ready task of this shard run, and what the kernel has done in the meantime
@@ -202,7 +191,6 @@ pub fn caught_panics() -> u64 {
 pub(crate) struct CatchPanic<T> {
     name: &'static str,
     future: Option<LocalBoxFuture<'static, T>>,
-    finished: Rc<Cell<bool>>,
 }
 
 impl<T> CatchPanic<T> {
@@ -213,7 +201,6 @@ impl<T> CatchPanic<T> {
         CatchPanic {
             name,
             future: Some(Box::pin(future)),
-            finished: Rc::default(),
         }
     }
 }
@@ -240,7 +227,6 @@ impl<T> Future for CatchPanic<T> {
                 Err(caught(this.name, payload))
             }
         };
-        this.finished.set(true);
         Poll::Ready(output)
     }
 }
@@ -249,7 +235,6 @@ impl<T> Drop for CatchPanic<T> {
     fn drop(&mut self) {
         // A cancelled task's destructors may panic too.
         drop_caught(self.name, &mut self.future);
-        self.finished.set(true);
     }
 }
 

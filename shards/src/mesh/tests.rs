@@ -272,14 +272,14 @@ fn a_sender_that_gives_up_its_turn_wakes_the_next() {
         let first = mesh.send(ONE, 1).await;
         let mut second = Box::pin(mesh.send(ONE, 2));
         assert!(poll_once(&mut second).await.is_pending());
-        let third = spawn("third", {
+        let mut third = spawn("third", {
             let mesh = mesh.clone();
             async move { mesh.call(ONE, 3).await }
         });
         settle().await;
         assert_eq!(first.await, Ok(101));
         assert!(
-            !third.is_finished(),
+            poll_once(&mut third).await.is_pending(),
             "the second has the turn and does not use it"
         );
         drop(second);

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use tailwater_shards::{self as shards, Elapsed, Listener, ShardId, Shutdown, Stream};
 
 use super::support::on_shards;
@@ -96,7 +97,6 @@ fn a_task_is_not_polled_before_spawn_returns() {
         let seen = Rc::clone(&polled);
         let task = shards::spawn("later", async move { seen.set(true) });
         assert!(!polled.get());
-        assert!(!task.is_finished());
         task.await.unwrap();
         assert!(polled.get());
     })
@@ -243,7 +243,7 @@ fn a_task_that_only_yields_holds_up_neither_timers_nor_sockets() {
         shards::sleep(Duration::from_millis(1)).await;
         drop(client);
         server.await.unwrap();
-        assert!(!busy.is_finished());
+        assert!(busy.now_or_never().is_none());
     })
     .unwrap();
 }

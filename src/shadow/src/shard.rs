@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use futures_util::FutureExt;
 use tailwater_broker::Broker;
 use tailwater_shards::{ShardId, Task, shard, sleep, spawn};
 use tailwater_storage::TopicPartition;
@@ -44,7 +45,7 @@ pub(crate) async fn run(shadow: Arc<Shadow>, broker: Broker) {
             routes = latest;
             own.route(&routes, &mut followers);
         }
-        fetchers.retain(|_, task| !task.is_finished());
+        fetchers.retain(|_, task| task.now_or_never().is_none());
         for node in own.led_by.borrow().keys() {
             fetchers
                 .entry(*node)
