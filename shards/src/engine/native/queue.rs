@@ -183,16 +183,12 @@ impl Queue {
         if !self.has_mail() {
             return;
         }
-        let mail = {
-            let mut inbox = self.lock();
-            self.has_mail.store(false, Ordering::Release);
-            inbox.as_mut().map(std::mem::take)
-        };
-        self.with_local(|local| {
-            mail.into_iter()
-                .flatten()
-                .for_each(|runnable| local.push(runnable))
-        });
+        let mut inbox = self.lock();
+        self.has_mail.store(false, Ordering::Release);
+        // The inbox keeps its memory, so that the next sender allocates nothing under the lock.
+        for runnable in inbox.iter_mut().flat_map(|inbox| inbox.drain(..)) {
+            self.with_local(|local| local.push(runnable));
+        }
     }
 
     /// The shard is about to sleep: whoever publishes something from now on rings. True if no task has

@@ -1,8 +1,9 @@
 //! Buffers that a ring picks from when bytes have come (io_uring's provided buffers, Linux 5.19), so that a
 //! socket waits without one.
 //!
-//! Invariant: each buffer here is the kernel's until a completion names it. Then it leaves, and a new one takes
-//! its number. Bound: a receive that finds none fails with ENOBUFS, and its socket is read by a system call.
+//! Invariant: each buffer here is the kernel's until a completion names it. Then it is given back, or it leaves
+//! and a new one takes its number. Bound: a receive that finds none fails with ENOBUFS, and its socket is read by a
+//! system call.
 
 use std::io;
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -45,25 +46,36 @@ impl Provided {
             tail: 0,
             buffers,
         });
-        (0..COUNT).for_each(|id| drop(provided.replace(id)));
+        (0..COUNT).for_each(|id| provided.provide(id, fresh()));
         Ok(provided)
     }
 
+    /// The bytes that have come: the buffer itself if they fill half of it, else a copy.
+    ///
     /// # Safety
     /// A completion has just said that the buffer `id` holds so many bytes.
     pub(super) unsafe fn take(&mut self, id: u16, bytes: usize) -> Vec<u8> {
-        let mut buffer = self.replace(id);
+        let mut buffer = std::mem::take(&mut self.buffers[usize::from(id)]);
         // SAFETY: the kernel has written them, within the length that it was given.
         unsafe { buffer.set_len(bytes) };
-        buffer
+        let (taken, kept) = match bytes * 2 < SMALL_BYTES_MAX {
+            true => (buffer.clone(), buffer),
+            false => (buffer, fresh()),
+        };
+        self.provide(id, kept);
+        taken
     }
 
-    fn replace(&mut self, id: u16) -> Vec<u8> {
-        let mut fresh = Vec::with_capacity(SMALL_BYTES_MAX);
+    /// Gives the kernel a buffer to write over.
+    fn provide(&mut self, id: u16, mut buffer: Vec<u8>) {
+        assert!(
+            buffer.capacity() >= SMALL_BYTES_MAX,
+            "the kernel may fill it"
+        );
         let entries = self.page.as_mut_ptr().cast::<BufRingEntry>();
         // SAFETY: it lies in the page. There are as many entries as buffers, so the kernel is done with it.
         let entry = unsafe { &mut *entries.wrapping_add(usize::from(self.tail % COUNT)) };
-        entry.set_addr(fresh.as_mut_ptr() as u64);
+        entry.set_addr(buffer.as_mut_ptr() as u64);
         entry.set_len(SMALL_BYTES_MAX as u32);
         entry.set_bid(id);
         self.tail = self.tail.wrapping_add(1);
@@ -71,6 +83,10 @@ impl Provided {
         let tail = unsafe { BufRingEntry::tail(entries) };
         // SAFETY: it is aligned, and the kernel only reads it.
         unsafe { AtomicU16::from_ptr(tail.cast_mut()) }.store(self.tail, Ordering::Release);
-        std::mem::replace(&mut self.buffers[usize::from(id)], fresh)
+        self.buffers[usize::from(id)] = buffer;
     }
+}
+
+fn fresh() -> Vec<u8> {
+    Vec::with_capacity(SMALL_BYTES_MAX)
 }
