@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::{Buf, BytesMut};
-use futures_util::FutureExt;
 use tailwater_broker::fetch::HeldReply;
 use tailwater_broker::produce::Produce;
 use tailwater_shards::now;
@@ -19,7 +18,9 @@ use tailwater_wire::{
 
 use crate::admission::Admission;
 use crate::apis::{Api, dispatch};
-use crate::connection::{Begins, Control, Ending, Exchange, Frame, Reply, Service, Transport};
+use crate::connection::{
+    Begins, Control, Ending, Exchange, Frame, OrderedStage, Reply, Service, Transport,
+};
 use crate::handlers::{self, sasl_authenticate};
 use crate::limits::LOGIN_MAX;
 use crate::security::{Access, Login, Usage};
@@ -200,26 +201,30 @@ impl Service for Router {
         handlers::produce::begin(&self.shard, &mut exchange.request)
     }
 
-    async fn finish_ordering(&self, exchange: &mut Exchange<Incoming>) {
-        let (request, stages) = (&mut exchange.request, &mut exchange.stages);
-        if let Some(produce) = &mut request.produce {
-            return produce.submit().await;
-        }
-        let (shard, context) = (&self.shard, &request.context);
-        // Each in a box of its own size: that of a fetch stays while it is parked.
-        let lags = || self.transport.lags();
-        exchange.reply = match request.body.take().expect("a request begins once") {
-            Request::Fetch(body) => {
-                handlers::fetch::handle(shard, context, body, &lags, stages).boxed_local()
+    /// Each kind of request gets a box of its own size: that of a fetch stays while it is parked.
+    fn finish_ordering(&self, mut exchange: Box<Exchange<Incoming>>) -> OrderedStage<'_, Incoming> {
+        match exchange.request.body {
+            Some(Request::Produce(_)) => Box::pin(async move {
+                let produce = exchange.request.produce.as_mut();
+                produce.expect("it has begun").submit().await;
+                exchange
+            }),
+            Some(Request::Fetch(_)) => replied(exchange, async |context, body, stages| {
+                let Request::Fetch(body) = body else {
+                    unreachable!("it was matched just now");
+                };
+                let lags = || self.transport.lags();
+                handlers::fetch::handle(&self.shard, context, body, &lags, stages).await
+            }),
+            Some(Request::SaslHandshake(_) | Request::SaslAuthenticate(_)) => {
+                replied(exchange, async |context, body, stages| {
+                    sasl_authenticate::login(&self.shard, context, body, stages).await
+                })
             }
-            body @ (Request::SaslHandshake(_) | Request::SaslAuthenticate(_)) => {
-                sasl_authenticate::login(shard, context, body, stages).boxed_local()
-            }
-            body => self.answer(context, body, stages).boxed_local(),
+            _ => replied(exchange, async |context, body, stages| {
+                self.answer(context, body, stages).await
+            }),
         }
-        .await;
-        // No longer charged.
-        request.context.client_id = None;
     }
 
     fn poll_reply(
@@ -230,6 +235,21 @@ impl Service for Router {
     ) -> Poll<()> {
         handlers::produce::poll_reply(&self.shard, exchange, cx, answers)
     }
+}
+
+/// Gives the request to its handler, and the handler's reply to the exchange.
+fn replied<'a>(
+    mut exchange: Box<Exchange<Incoming>>,
+    handler: impl AsyncFnOnce(&RequestContext, Request, &mut Stages) -> Reply + 'a,
+) -> OrderedStage<'a, Incoming> {
+    Box::pin(async move {
+        let (request, stages) = (&mut exchange.request, &mut exchange.stages);
+        let body = request.body.take().expect("a request begins once");
+        exchange.reply = handler(&request.context, body, stages).await;
+        // No longer charged.
+        request.context.client_id = None;
+        exchange
+    })
 }
 
 impl Router {

@@ -18,7 +18,7 @@ mod in_flight;
 mod send;
 mod transport;
 
-use std::future::{Future, poll_fn};
+use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
@@ -56,8 +56,11 @@ pub(crate) trait Service {
     /// Begins a request's ordered stage; whether that is over.
     fn begin(&self, exchange: &mut Exchange<Self::Request>) -> bool;
 
-    /// The rest of an ordered stage that [`Self::begin`] has not ended.
-    fn finish_ordering(&self, exchange: &mut Exchange<Self::Request>) -> impl Future<Output = ()>;
+    /// The rest of an ordered stage that [`Self::begin`] has not ended. The future gives the exchange back.
+    fn finish_ordering(
+        &self,
+        exchange: Box<Exchange<Self::Request>>,
+    ) -> OrderedStage<'_, Self::Request>;
 
     /// Ready when a request whose ordered stage is over has its reply. One that overlaps others adds its answer to
     /// `answers` then; any other has it in its [`Reply`].
@@ -68,6 +71,9 @@ pub(crate) trait Service {
         answers: &mut BytesMut,
     ) -> Poll<()>;
 }
+
+/// A request in its ordered stage.
+pub(crate) type OrderedStage<'a, R> = LocalBoxFuture<'a, Box<Exchange<R>>>;
 
 /// Why a connection ended.
 #[derive(Debug, thiserror::Error)]
@@ -154,7 +160,7 @@ enum Ordered<'a, R> {
     /// A request waits for those in flight.
     Waits(Box<Exchange<R>>),
     /// A request is in it. The timer says when to look whether the client of a parked request has gone.
-    Runs(LocalBoxFuture<'a, Box<Exchange<R>>>, Option<Sleep>),
+    Runs(OrderedStage<'a, R>, Option<Sleep>),
     /// No further request begins.
     Ended,
 }
@@ -303,11 +309,7 @@ impl<S: Service> Connection<'_, S> {
         }
         self.control
             .set_parked(exchange.begins == Begins::AloneAndParks);
-        let running = async move {
-            service.finish_ordering(&mut exchange).await;
-            exchange
-        };
-        self.ordered = Ordered::Runs(running.boxed_local(), None);
+        self.ordered = Ordered::Runs(service.finish_ordering(exchange), None);
     }
 
     /// Whether nobody waits for the parked request any more: the client has gone, or the server stops. Behind a

@@ -104,11 +104,17 @@ impl Service for Scripted {
         exchange.overlaps()
     }
 
-    async fn finish_ordering(&self, exchange: &mut Exchange<Scripting>) {
-        if exchange.begins == Begins::AloneAndParks {
-            (&mut exchange.request.released).await;
-            self.0.note("fetched", exchange.request.id);
-        }
+    fn finish_ordering(
+        &self,
+        mut exchange: Box<Exchange<Scripting>>,
+    ) -> OrderedStage<'_, Scripting> {
+        Box::pin(async move {
+            if exchange.begins == Begins::AloneAndParks {
+                (&mut exchange.request.released).await;
+                self.0.note("fetched", exchange.request.id);
+            }
+            exchange
+        })
     }
 
     fn poll_reply(
