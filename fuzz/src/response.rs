@@ -140,7 +140,7 @@ impl Feed<'_> {
                 })
             }),
             preferred_read_replica: self.i32(),
-            records: self.few(Self::bytes),
+            records: self.few(Self::bytes).into(),
             diverging_epoch: self.maybe(|feed| DivergingEpoch {
                 epoch: feed.i32(),
                 end_offset: feed.i64(),

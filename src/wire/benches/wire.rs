@@ -77,7 +77,7 @@ fn fetch(partitions: i32, record_bytes: usize) {
         &format!("fetch encode, {partitions} x {record_bytes} B"),
         || {
             let partitions = (0..partitions).map(|index| FetchPartitionResponse {
-                records: vec![records.clone()],
+                records: [records.clone()].into(),
                 ..FetchPartitionResponse::refused(index, 0)
             });
             let topic = FetchTopicResponse {

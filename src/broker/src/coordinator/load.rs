@@ -88,7 +88,7 @@ async fn read<M: Hosted>(
             });
         }
         bytes += found.bytes as u64;
-        for slice in joined(found.slices) {
+        for slice in joined(found.slices.into_vec()) {
             let from = partition.log_start();
             records += take_batches(&mut workspace, partition, &slice, from, &mut machine).await?;
         }

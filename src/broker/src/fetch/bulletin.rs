@@ -101,7 +101,8 @@ impl Bulletin {
         })?;
         self.read_bytes
             .fetch_add(records.len() as u64, Ordering::Relaxed);
-        (outcome.bytes, outcome.records) = (records.len(), vec![records.clone()]);
+        outcome.bytes = records.len();
+        outcome.records.push(records.clone());
         Some(outcome)
     }
 }

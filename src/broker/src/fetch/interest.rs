@@ -55,7 +55,7 @@ const FEW: usize = 8;
 
 impl Interest {
     /// The partitions of a request, all ready. Of one named twice, the last counts, as in Kafka.
-    pub(super) fn new(id: u64, partitions: Vec<FetchPartition>) -> Self {
+    pub(super) fn new(id: u64, partitions: Parts<FetchPartition>) -> Self {
         let mut interest = Self {
             id,
             set: None,
@@ -181,12 +181,17 @@ impl Interest {
         }
     }
 
+    /// A `false` for each slot.
+    fn flags(&self) -> SmallVec<[bool; 64]> {
+        SmallVec::from_elem(false, self.slots.len())
+    }
+
     /// These were served: the others come first next time, as in Kafka's sessions.
     pub(super) fn serve_last(&mut self, served: &[usize]) {
         if self.slots.len() == 1 {
             return served.iter().for_each(|place| self.make_ready(*place));
         }
-        let mut is_served = vec![false; self.slots.len()];
+        let mut is_served = self.flags();
         for place in served {
             is_served[*place] = true;
         }
@@ -211,7 +216,7 @@ impl Interest {
             .retain(|place| slots[*place].as_ref().is_some_and(|slot| slot.ready));
         if self.ready.len() > 1 {
             // A slot that was freed and taken again may stand in it twice.
-            let mut seen = vec![false; self.slots.len()];
+            let mut seen = self.flags();
             self.ready
                 .retain(|place| !std::mem::replace(&mut seen[*place], true));
         }

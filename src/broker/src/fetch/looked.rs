@@ -52,7 +52,7 @@ impl Looked {
     /// Lets go of the records: the next round finds them again.
     pub(super) fn forget_records(&mut self) {
         for outcome in self.values_mut() {
-            outcome.records = Vec::new();
+            outcome.records = Parts::new();
             outcome.bytes = 0;
         }
     }

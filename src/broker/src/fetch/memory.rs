@@ -207,9 +207,9 @@ impl Kept {
     /// The slices as they may be kept; their allocations cost `slack` beyond their own bytes.
     pub(crate) fn keep(
         &mut self,
-        slices: Vec<Bytes>,
+        slices: Parts<Bytes>,
         allocation_of: impl Fn(&[u8]) -> Option<(usize, usize)>,
-    ) -> Vec<Bytes> {
+    ) -> Parts<Bytes> {
         let keep = |slice: Bytes| {
             let Some(allocation) = allocation_of(&slice) else {
                 return slice;
@@ -302,7 +302,7 @@ mod tests {
             Some((buffer.as_ptr().addr(), buffer.len()))
         };
         let mut kept = Kept::new(SLACK_BYTES);
-        let of_one: Vec<_> = (0..10)
+        let of_one = (0..10)
             .map(|n| buffers[0].slice(n * 100..n * 100 + 50))
             .collect();
         let slices = kept.keep(of_one, allocation_of);
@@ -313,8 +313,8 @@ mod tests {
             .collect();
         let slices = kept.keep(small, allocation_of);
         assert!(slices.iter().all(|slice| allocation_of(slice).is_none()));
-        assert_eq!(slices, [&[7u8; 10][..]; 3]);
-        let whole = kept.keep(vec![buffers[3].clone()], allocation_of);
+        assert_eq!(slices[..], [&[7u8; 10][..]; 3]);
+        let whole = kept.keep([buffers[3].clone()].into(), allocation_of);
         assert!(
             allocation_of(&whole[0]).is_some(),
             "a whole one keeps no more than itself"

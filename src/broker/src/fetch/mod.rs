@@ -36,7 +36,7 @@ pub struct FetchRequest {
     /// The version names topics by id (13 and above).
     pub uses_topic_ids: bool,
     /// The partitions wanted, or those that changed since the session's last request.
-    pub partitions: Vec<FetchPartition>,
+    pub partitions: Parts<FetchPartition>,
     /// Partitions to take out of the session.
     pub forgotten: Vec<(TopicKey, i32)>,
 }
@@ -91,7 +91,7 @@ pub struct FetchedPartition {
     /// The partition's leader epoch, when an epoch error makes it worth telling.
     pub leader_epoch: Option<i32>,
     /// Whole batches, as slices to be sent one after the other, never copied.
-    pub records: Vec<Bytes>,
+    pub records: Parts<Bytes>,
     /// Transactions whose records among them a reader of committed ones has to leave out.
     pub aborted: Vec<AbortedTransaction>,
 }
@@ -108,7 +108,7 @@ impl FetchedPartition {
             log_start_offset: -1,
             diverging_epoch: None,
             leader_epoch: None,
-            records: Vec::new(),
+            records: Parts::new(),
             aborted: Vec::new(),
         }
     }

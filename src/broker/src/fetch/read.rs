@@ -64,7 +64,7 @@ pub(crate) struct ReadOutcome {
     pub(crate) log_start_offset: i64,
     pub(crate) diverging_epoch: Option<(i32, i64)>,
     pub(crate) leader_epoch: Option<i32>,
-    pub(crate) records: Vec<Bytes>,
+    pub(crate) records: Parts<Bytes>,
     pub(crate) aborted: Vec<AbortedTransaction>,
     pub(crate) bytes: usize,
     /// There is something, and not a batch of it fitted.
@@ -98,7 +98,7 @@ impl ReadOutcome {
             log_start_offset,
             diverging_epoch: None,
             leader_epoch: None,
-            records: Vec::new(),
+            records: Parts::new(),
             aborted: Vec::new(),
             bytes: 0,
             starved: false,

@@ -4,19 +4,19 @@ use super::append::{Share, append_now, has_room};
 use super::check::{check, refusal_before_acks};
 use super::part::{OpenPart, Part};
 use super::{PartOutcome, ProduceRefusal, ProduceTerms, ProduceTimes, transactional};
-use crate::BrokerError;
 use crate::broker::Inner;
 use crate::messages::{ShardReply, ShardRequest};
 use crate::metadata::TopicTarget;
 use crate::partition::Acks;
 use crate::reach::Reach;
 use crate::until::Until;
+use crate::{BrokerError, Parts};
 use bytes::Bytes;
 use futures_util::future::{FutureExt, LocalBoxFuture};
 use std::future::{poll_fn, ready};
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
-use tailwater_shards::{ShardId, now, spawn, wall_clock_ms};
+use tailwater_shards::{PendingReply, ShardId, now, spawn, wall_clock_ms};
 use tailwater_storage::TopicPartition;
 
 /// One Produce request, from its batches to their outcomes. It stays where its caller keeps it, who
@@ -34,11 +34,29 @@ pub struct Produce {
     /// The wait of the parts that were appended where they stand.
     until: Until,
     /// The shares of the other parts.
-    away: Vec<(ShardId, ShareBack)>,
+    away: Parts<(ShardId, ShareBack)>,
 }
 
-/// A share on its way back; `None`: its owner has stopped.
-type ShareBack = LocalBoxFuture<'static, Option<Box<Share>>>;
+/// A share on its way back.
+enum ShareBack {
+    /// From another shard.
+    Sent(PendingReply<ShardReply>),
+    /// From this shard's line for room in the log.
+    Queued(LocalBoxFuture<'static, Option<Box<Share>>>),
+}
+
+impl ShareBack {
+    /// `None`: its owner has stopped.
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Box<Share>>> {
+        match self {
+            Self::Sent(reply) => reply.poll_unpin(cx).map(|reply| match reply {
+                Ok(ShardReply::Appended(share)) => Some(share),
+                _ => None,
+            }),
+            Self::Queued(share) => share.poll_unpin(cx),
+        }
+    }
+}
 
 impl Produce {
     #[inline]
@@ -49,7 +67,7 @@ impl Produce {
             now_ms: wall_clock_ms(),
             all: Share::new(acks, terms.timeout),
             until: Until::new(broker),
-            away: Vec::new(),
+            away: Parts::new(),
             terms,
             reach,
         }
@@ -105,11 +123,7 @@ impl Produce {
             let mut share = self.all.split_off(owner);
             share.times.sent_ns = now().as_nanos();
             let reply = broker.send(owner, ShardRequest::Append(share)).await;
-            let back = reply.map(|reply| match reply {
-                Ok(ShardReply::Appended(share)) => Some(share),
-                _ => None,
-            });
-            self.away.push((owner, back.boxed_local()));
+            self.away.push((owner, ShareBack::Sent(reply)));
         }
     }
 
@@ -119,7 +133,7 @@ impl Produce {
         // First, while no other owner's outcome is among the parts: a failure of this wait is not theirs.
         ready!(self.all.poll_acknowledged(&mut self.until, cx));
         while let Some((owner, back)) = self.away.last_mut() {
-            self.all.merge(*owner, ready!(back.poll_unpin(cx)));
+            self.all.merge(*owner, ready!(back.poll(cx)));
             self.away.pop();
         }
         Poll::Ready(())
@@ -162,7 +176,7 @@ impl Produce {
             Some(share) => ready(Some(share)).boxed_local(),
             None => spawn("queued append", queued).map(Result::ok).boxed_local(),
         };
-        self.away.push((broker.shard, back));
+        self.away.push((broker.shard, ShareBack::Queued(back)));
     }
 
     #[inline]

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use tailwater_broker::BrokerError;
 use tailwater_broker::error_code::{
     FENCED_LEADER_EPOCH, NONE, NOT_LEADER_OR_FOLLOWER, TOPIC_AUTHORIZATION_FAILED,
     UNKNOWN_SERVER_ERROR, UNKNOWN_TOPIC_ID, UNKNOWN_TOPIC_OR_PARTITION,
@@ -11,6 +10,7 @@ use tailwater_broker::error_code::{
 use tailwater_broker::fetch::{FetchOutcome, FetchPartition, FetchRequest, FetchedPartition};
 use tailwater_broker::metadata::TopicKey;
 use tailwater_broker::offsets::Isolation;
+use tailwater_broker::{BrokerError, Parts};
 use tailwater_security::{Operation, QuotaKey};
 use tailwater_storage::AbortedTransaction as Aborted;
 use tailwater_wire::fetch::{
@@ -110,7 +110,7 @@ fn admit(
         }
     };
     let all = std::mem::take(&mut request.partitions);
-    let (allowed, denied): (Vec<_>, Vec<_>) = all.into_iter().partition(may_read);
+    let (allowed, denied): (Parts<_>, Parts<_>) = all.into_iter().partition(may_read);
     request.partitions = allowed;
     if !denied.is_empty() {
         request.max_wait = Duration::ZERO;
@@ -158,7 +158,7 @@ fn translate(version: i16, request: WireRequest) -> FetchRequest {
         .iter()
         .map(|topic| topic.partitions.len())
         .sum();
-    let mut partitions = Vec::with_capacity(count);
+    let mut partitions = Parts::with_capacity(count);
     for topic in &request.topics {
         let key = topic_key(&topic.topic);
         partitions.extend(topic.partitions.iter().map(|wanted| FetchPartition {

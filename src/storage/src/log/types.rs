@@ -1,6 +1,7 @@
 //! What goes into a log and what comes out of it.
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 use tailwater_record::{BatchHeader, EndMarker};
 
 use crate::wal::Ticket;
@@ -30,7 +31,7 @@ pub struct Appended {
 #[derive(Debug, Clone, Default)]
 pub struct Read {
     /// The bytes. A slice need not end where a batch does; the last one does.
-    pub slices: Vec<Bytes>,
+    pub slices: SmallVec<[Bytes; 1]>,
     /// Their sum.
     pub bytes: usize,
     /// Where the next read has to begin: after the last record, or after the gap that follows it.

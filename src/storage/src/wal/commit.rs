@@ -24,12 +24,15 @@ pub(crate) struct PlannedEntry {
     pub(crate) log: Option<Rc<dyn Tenant>>,
 }
 
+/// A commit for one partition takes no memory for its entries.
+type Entries = SmallVec<[PlannedEntry; 1]>;
+
 /// What there is of each append in a commit: mostly few, which take no memory of their own.
 type Few<T> = SmallVec<[T; 16]>;
 
 /// The shape of a commit: its entries with their bodies' places.
 pub(crate) struct Plan {
-    pub(crate) entries: Vec<PlannedEntry>,
+    pub(crate) entries: Entries,
     /// Which entry each item's body goes to.
     entry_of_item: Few<usize>,
     pub(crate) length: usize,
@@ -76,7 +79,7 @@ fn mark_header(log: &dyn Tenant, mark: Mark, offset: i64) -> EntryHeader {
 impl Plan {
     /// Groups a list's items: consecutive batches of one partition and segment become one run.
     pub(crate) fn of_items(items: &[Item]) -> Self {
-        let mut entries: Vec<PlannedEntry> = Vec::new();
+        let mut entries = Entries::new();
         let mut entry_of_item = Few::with_capacity(items.len());
         for item in items {
             let planned = match item {
@@ -121,7 +124,7 @@ impl Plan {
 
     /// One entry for each carried run.
     pub(crate) fn of_carries(items: &[CarryItem]) -> Self {
-        let entries: Vec<_> = items
+        let entries: Entries = items
             .iter()
             .map(|item| {
                 let tp = item.log.topic_partition();
@@ -161,7 +164,7 @@ impl Plan {
         head_bytes(self.entries.len())
     }
 
-    fn placed(mut entries: Vec<PlannedEntry>, entry_of_item: Few<usize>) -> Self {
+    fn placed(mut entries: Entries, entry_of_item: Few<usize>) -> Self {
         let mut at = head_bytes(entries.len());
         for entry in &mut entries {
             entry.header.body_offset = u32::try_from(at).expect("far below 4 GiB");

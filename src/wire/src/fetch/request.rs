@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use kafka_protocol::protocol::StrBytes;
+use smallvec::SmallVec;
 
 use crate::error::WireError;
 use crate::primitives::{Lengths, Reader, TopicRef, topic};
@@ -29,7 +30,7 @@ pub struct FetchRequest {
     /// The session's epoch: 0 asks for a new session, -1 for none.
     pub session_epoch: i32,
     /// What to fetch, or what of it changed in the session.
-    pub topics: Vec<FetchTopic>,
+    pub topics: SmallVec<[FetchTopic; 1]>,
     /// What to take out of the session.
     pub forgotten: Vec<ForgottenTopic>,
     /// The consumer's rack, empty if it has none.
@@ -42,7 +43,7 @@ pub struct FetchTopic {
     /// By name up to version 12, by id from 13 on.
     pub topic: TopicRef,
     /// Its partitions.
-    pub partitions: Vec<FetchPartition>,
+    pub partitions: SmallVec<[FetchPartition; 1]>,
 }
 
 /// What to fetch of one partition.
@@ -189,10 +190,10 @@ fn fetch_topics(
     reader: &mut Reader<'_>,
     layout: Layout,
     body: &Bytes,
-) -> Result<Vec<FetchTopic>, WireError> {
+) -> Result<SmallVec<[FetchTopic; 1]>, WireError> {
     let Layout { lengths, by_id, .. } = layout;
     let count = reader.count(lengths, layout.topic_bytes_min(), size_of::<FetchTopic>())?;
-    let mut topics = Vec::with_capacity(count);
+    let mut topics = SmallVec::with_capacity(count);
     for _ in 0..count {
         let topic = topic(reader, lengths, by_id, body)?;
         let count = reader.count(
@@ -200,7 +201,7 @@ fn fetch_topics(
             layout.partition_bytes_min(),
             size_of::<FetchPartition>(),
         )?;
-        let mut partitions = Vec::with_capacity(count);
+        let mut partitions = SmallVec::with_capacity(count);
         for _ in 0..count {
             partitions.push(fetch_partition(reader, layout)?);
         }

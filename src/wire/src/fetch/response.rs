@@ -56,7 +56,7 @@ pub struct FetchPartitionResponse {
     /// Where to read instead (from version 11 on), -1 for here.
     pub preferred_read_replica: i32,
     /// The records, as the slices that they are; they are never copied.
-    pub records: Vec<Bytes>,
+    pub records: SmallVec<[Bytes; 1]>,
     /// Where the caller's log left ours (from version 12 on).
     pub diverging_epoch: Option<DivergingEpoch>,
     /// Who leads the partition instead (from version 12 on).
@@ -74,7 +74,7 @@ impl FetchPartitionResponse {
             log_start_offset: -1,
             aborted: None,
             preferred_read_replica: -1,
-            records: Vec::new(),
+            records: SmallVec::new(),
             diverging_epoch: None,
             current_leader: None,
         }
@@ -263,7 +263,7 @@ struct Pieces {
 }
 
 impl Pieces {
-    fn put_records(&mut self, records: Vec<Bytes>) {
+    fn put_records(&mut self, records: impl IntoIterator<Item = Bytes>) {
         for slice in records {
             if !slice.is_empty() {
                 self.record_bytes += slice.len();

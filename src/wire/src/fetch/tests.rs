@@ -118,7 +118,7 @@ fn partition(index: i32) -> FetchPartitionResponse {
         log_start_offset: 99,
         aborted: (index != 1).then(|| aborted.collect()),
         preferred_read_replica: if index == 2 { 4 } else { -1 },
-        records: records(index),
+        records: records(index).into(),
         diverging_epoch: (index % 2 == 1).then_some(DivergingEpoch {
             epoch: 3,
             end_offset: 88,
@@ -283,7 +283,7 @@ fn records_leave_as_the_slices_that_they_were_given_as() {
 #[test]
 fn encoding_allocates_for_all_but_the_records() {
     let mut response = response(17, 1, 1, 0);
-    response.topics[0].partitions[0].records = vec![Bytes::from(vec![1; 8 << 20])];
+    response.topics[0].partitions[0].records = [Bytes::from(vec![1; 8 << 20])].into();
     let info = allocation_counter::measure(|| {
         let encoded = encode(17, std::mem::take(&mut response));
         assert_eq!(encoded.pieces.len(), 3);
@@ -295,7 +295,7 @@ fn encoding_allocates_for_all_but_the_records() {
 fn more_records_than_a_length_can_say_are_an_error() {
     let mut response = response(17, 1, 1, 0);
     let slice = Bytes::from(vec![0; 1 << 20]);
-    response.topics[0].partitions[0].records = vec![slice.clone(); RECORD_BYTES_MAX >> 20];
+    response.topics[0].partitions[0].records = vec![slice.clone(); RECORD_BYTES_MAX >> 20].into();
     assert_eq!(
         encode(17, response.clone()).total_bytes >> 20,
         RECORD_BYTES_MAX >> 20

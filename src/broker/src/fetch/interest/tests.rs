@@ -63,7 +63,7 @@ fn those_served_come_last_next_time() {
 
 #[test]
 fn a_partition_named_twice_is_there_once_with_the_last_offset() {
-    let mut interest = Interest::new(1, vec![wanted(0, 1), wanted(1, 1), wanted(0, 5)]);
+    let mut interest = Interest::new(1, vec![wanted(0, 1), wanted(1, 1), wanted(0, 5)].into());
     assert_eq!(interest.len(), 2);
     assert_eq!(interest.take_ready().as_slice(), [0, 1]);
     assert_eq!(interest.slot(0).unwrap().wanted.fetch_offset, 5);
