@@ -1,6 +1,7 @@
 //! One WAL file: its name, its header block, and the logs with something in it.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -107,8 +108,8 @@ pub(crate) struct WalFile {
     /// Zeros have been written up to there. What lies behind is being filled: no commit goes there yet.
     filled: Cell<u64>,
     file: RefCell<Option<File>>,
-    /// The logs with runs or log starts in this file, each at least once.
-    pub(crate) logs: RefCell<Vec<TopicPartition>>,
+    /// The logs with runs or log starts in this file.
+    logs: RefCell<BTreeSet<TopicPartition>>,
     /// The metadata entries in it end below this number.
     pub(crate) metadata_end: Cell<u64>,
     /// In a file of a past start, which nobody writes any more: the blocks read last. Small runs
@@ -313,23 +314,12 @@ impl WalFile {
 
     /// Notes that the log has something in this file.
     pub(crate) fn note(&self, tp: TopicPartition) {
-        let mut logs = self.logs.borrow_mut();
-        if logs.last() != Some(&tp) {
-            logs.push(tp);
-            // Noted again and again by turns: sort the repeats out before they grow.
-            if logs.len() >= 1024 && logs.len().is_power_of_two() {
-                logs.sort_unstable();
-                logs.dedup();
-            }
-        }
+        self.logs.borrow_mut().insert(tp);
     }
 
-    /// The logs noted, each once.
+    /// The logs noted, in the order of their ids.
     pub(crate) fn noted(&self) -> Vec<TopicPartition> {
-        let mut logs = self.logs.borrow_mut();
-        logs.sort_unstable();
-        logs.dedup();
-        logs.clone()
+        self.logs.borrow().iter().copied().collect()
     }
 
     /// Reads `len` bytes at `position`, neither of which need be aligned.
