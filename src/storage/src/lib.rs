@@ -13,6 +13,7 @@ mod background;
 mod checkpoint;
 mod compaction;
 mod config;
+mod deque;
 mod disk_room;
 mod error;
 mod fields;

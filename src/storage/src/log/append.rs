@@ -8,6 +8,7 @@ use tailwater_record::BatchHeader;
 
 use super::{Appended, Contents, Log, Sync};
 use crate::config::LogConfig;
+use crate::deque::push_sparingly;
 use crate::error::StorageError;
 use crate::segment::Segment;
 use crate::wal::gather::{Item, Span, Stamp};
@@ -117,9 +118,7 @@ impl Log {
             if let Some(active) = state.segments.back_mut() {
                 active.closed = true;
             }
-            state
-                .segments
-                .push_back(Segment::new(base, timeline, now_ms));
+            push_sparingly(&mut state.segments, Segment::new(base, timeline, now_ms));
         }
         let segment = state.segments.back_mut().expect("one is open now");
         let position = segment.len;

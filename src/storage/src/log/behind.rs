@@ -96,7 +96,6 @@ impl Log {
             segment.index = None;
         }
         let bytes = state.tail.now_in_segment(piece.name.base, piece.upto);
-        state.tail.shrink();
         drop(state);
         self.sub_outstanding(bytes);
         self.mark_changed();
@@ -112,7 +111,7 @@ impl Log {
     pub(crate) fn has_runs_in(&self, is_old: impl Fn(&WalFile) -> bool) -> bool {
         let state = self.inner.state.borrow();
         if planted::is(Planted::CarryLost) {
-            let last = state.tail.outstanding().last();
+            let last = state.tail.outstanding().next_back();
             return last.is_some_and(|run| is_old(&run.place.file));
         }
         state.tail.outstanding().any(|run| is_old(&run.place.file))

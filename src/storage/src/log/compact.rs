@@ -251,7 +251,6 @@ impl Log {
         if !planted::is(Planted::ActiveSegmentCleaned) {
             assert_eq!(outstanding, 0, "only what is complete is cleaned");
         }
-        state.tail.shrink();
         let doomed = state.segments.drain(begin..end).map(Doomed::from).collect();
         self.inner.aborted.borrow_mut().forget(first..kept_from);
         self.count_aborted_trim();

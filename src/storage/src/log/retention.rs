@@ -89,7 +89,6 @@ impl Log {
         }
         let kept_from = state.segments.front().map_or(i64::MAX, |first| first.base);
         let bytes = state.tail.drop_below(kept_from);
-        state.tail.shrink();
         drop(state);
         self.inner.aborted.borrow_mut().trim(kept_from);
         self.count_aborted_trim();

@@ -4,17 +4,16 @@
 //! Plain state, no I/O. Invariants: runs follow each other without a gap; those in segments come
 //! first, and each of them has its memory.
 
-use std::collections::VecDeque;
-
 use bytes::Bytes;
 use tailwater_shards::planted::{self, Planted};
 
+use crate::deque::ChunkedDeque;
 use crate::wal::gather::Span;
 use crate::wal::tenant::{Run, WalPosition};
 
 #[derive(Debug, Default)]
 pub(crate) struct Tail {
-    runs: VecDeque<Run>,
+    runs: ChunkedDeque<Run>,
 }
 
 impl Tail {
@@ -51,13 +50,13 @@ impl Tail {
     /// The runs from the one that holds `offset` on.
     pub(crate) fn from(&self, offset: i64) -> impl Iterator<Item = &Run> {
         let begin = self.index_of(offset).unwrap_or(self.runs.len());
-        self.runs.range(begin..)
+        self.runs.range(begin..self.runs.len())
     }
 
     /// The runs that no segment holds wholly.
-    pub(crate) fn outstanding(&self) -> impl Iterator<Item = &Run> {
+    pub(crate) fn outstanding(&self) -> impl DoubleEndedIterator<Item = &Run> {
         let begin = self.runs.partition_point(|run| run.in_segment);
-        self.runs.range(begin..)
+        self.runs.range(begin..self.runs.len())
     }
 
     /// The outstanding run that holds this byte of the segment.
@@ -75,7 +74,8 @@ impl Tail {
     pub(crate) fn now_in_segment(&mut self, segment: i64, upto: u64) -> u64 {
         let mut bytes = 0;
         let begin = self.runs.partition_point(|run| run.in_segment);
-        for run in self.runs.range_mut(begin..) {
+        for index in begin..self.runs.len() {
+            let run = &mut self.runs[index];
             let reaches = planted::twist(Planted::HalfRunInSegment, run.end_position(), |_| {
                 run.span.position
             });
@@ -94,12 +94,13 @@ impl Tail {
         let Some(index) = self.index_of(base) else {
             return;
         };
-        let Some(run) = self.runs.get_mut(index).filter(|run| run.lsn == lsn) else {
+        let run = &mut self.runs[index];
+        if run.lsn != lsn {
             return;
-        };
+        }
         run.mem = None;
         if run.in_segment {
-            self.runs.drain(..=index);
+            self.runs.drop_front(index + 1);
         }
     }
 
@@ -114,7 +115,7 @@ impl Tail {
             .range(newly..in_segments)
             .rposition(|run| run.mem.is_none());
         if let Some(hole) = hole {
-            self.runs.drain(..=newly + hole);
+            self.runs.drop_front(newly + hole + 1);
         }
     }
 
@@ -151,8 +152,7 @@ impl Tail {
             mem: Some(mem),
             in_segment,
         };
-        self.runs.drain(begin..end);
-        self.runs.insert(begin, run);
+        self.runs.replace(begin..end, run);
         true
     }
 
@@ -161,27 +161,18 @@ impl Tail {
         let mut bytes = 0;
         while let Some(run) = self
             .runs
-            .front()
-            .filter(|run| run.span.segment < segment_base)
+            .pop_front_if(|run| run.span.segment < segment_base)
         {
             if !run.in_segment {
                 bytes += u64::from(run.len);
             }
-            self.runs.pop_front();
         }
         bytes
     }
 
-    /// Gives back what the growth of a deque keeps for ever.
-    pub(crate) fn shrink(&mut self) {
-        if self.runs.is_empty() && self.runs.capacity() > 16 {
-            self.runs.shrink_to(0);
-        }
-    }
-
     pub(crate) fn check_invariants(&self) {
         let mut before: Option<&Run> = None;
-        for run in &self.runs {
+        for run in self.runs.iter() {
             assert!(run.span.base < run.span.end && run.len > 0);
             assert!(
                 !run.in_segment || run.mem.is_some(),

@@ -10,7 +10,7 @@
 //! readers hold stay theirs.
 
 use std::cell::Cell;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -20,6 +20,7 @@ use tailwater_shards::{BLOCK_BYTES, Pack, footprint};
 use super::commit::{Built, Plan};
 use super::format::{ENTRY_HEADER_BYTES, EntryHeader};
 use super::tenant::{Run, Tenant};
+use crate::deque::ChunkedDeque;
 
 /// What small commits are copied to, unless that were too large a part of the cache.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -110,7 +111,7 @@ impl CachedCommit {
 }
 
 pub(crate) struct TailCache {
-    commits: VecDeque<CachedCommit>,
+    commits: ChunkedDeque<CachedCommit>,
     /// What they take beside chunks.
     bytes: usize,
     /// Of all chunks.
@@ -128,7 +129,7 @@ impl TailCache {
     pub(crate) fn new(bytes_max: usize) -> Self {
         let chunk = CHUNK_BYTES.min(bytes_max / CHUNK_DIVISOR / BLOCK_BYTES * BLOCK_BYTES);
         Self {
-            commits: VecDeque::new(),
+            commits: ChunkedDeque::default(),
             bytes: 0,
             chunk_bytes: Rc::default(),
             pack: (chunk > 0).then(|| Pack::new(chunk)),
@@ -182,7 +183,7 @@ impl TailCache {
     pub(crate) fn shrink(&mut self, unwritten_lsn: Option<u64>) {
         while self.bytes() > self.bytes_max - self.lent {
             let is_written =
-                |oldest: &mut CachedCommit| unwritten_lsn.is_none_or(|lsn| oldest.lsn < lsn);
+                |oldest: &CachedCommit| unwritten_lsn.is_none_or(|lsn| oldest.lsn < lsn);
             let Some(oldest) = self.commits.pop_front_if(is_written) else {
                 break;
             };
@@ -203,7 +204,7 @@ impl TailCache {
     }
 
     pub(crate) fn clear(&mut self) {
-        self.commits.clear();
+        self.commits = ChunkedDeque::default();
         self.bytes = 0;
         self.open = None;
     }
