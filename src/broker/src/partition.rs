@@ -28,8 +28,8 @@ use tailwater_record::BatchHeader;
 use tailwater_shards::planted::{self, Planted};
 use tailwater_shards::{Marker, wall_clock_ms};
 use tailwater_storage::{
-    AppendedEnd, Compaction, DurableEnd, Log, LogConfig, RecoveredProducers, Sync, Ticket,
-    TopicPartition, WrittenEnd,
+    AppendedEnd, Compaction, DurableEnd, Log, LogConfig, LogObserver, RecoveredProducers, Sync,
+    Ticket, TopicPartition, WrittenEnd,
 };
 
 /// Below this offset records are visible to consumers. Only a truncation lowers it, and without `write.caching`
@@ -205,20 +205,8 @@ impl Partition {
         });
         partition.learn_epoch();
         partition.advance();
-        let weak = Rc::downgrade(&partition);
-        partition.log.set_observer(Rc::new(move || observe(&weak)));
-        let weak = Rc::downgrade(&partition);
-        partition
-            .log
-            .set_producer_snapshot(Rc::new(move || snapshot_of(&weak)));
-        let weak = Rc::downgrade(&partition);
-        partition
-            .log
-            .set_last_batches(Rc::new(move || last_batches_of(&weak)));
-        let weak = Rc::downgrade(&partition);
-        partition
-            .log
-            .set_stable_end(Rc::new(move || stable_end_of(&weak)));
+        let observer = Observer(Rc::downgrade(&partition));
+        partition.log.set_observer(Rc::new(observer));
         Ok(partition)
     }
 
@@ -541,29 +529,32 @@ fn is_write_cached(topic: &Topic) -> bool {
     topic.config.write_caching && !topic.is_internal() && topic.shadow().is_none()
 }
 
-fn observe(partition: &Weak<Partition>) {
-    if let Some(partition) = partition.upgrade() {
-        partition.advance();
+/// A partition as its log sees it. The log may outlive it.
+struct Observer(Weak<Partition>);
+
+impl LogObserver for Observer {
+    fn moved(&self) {
+        if let Some(partition) = self.0.upgrade() {
+            partition.advance();
+        }
     }
-}
 
-fn snapshot_of(partition: &Weak<Partition>) -> Bytes {
-    partition.upgrade().map_or_else(Bytes::new, |partition| {
-        partition.producers.borrow().snapshot()
-    })
-}
+    fn producer_snapshot(&self) -> Bytes {
+        let partition = self.0.upgrade();
+        partition.map_or_else(Bytes::new, |partition| {
+            partition.producers.borrow().snapshot()
+        })
+    }
 
-/// None once the partition is gone: nobody knows its producers then.
-fn last_batches_of(partition: &Weak<Partition>) -> Option<BTreeMap<i64, i64>> {
-    let partition = partition.upgrade()?;
-    let last_batches = partition.producers.borrow().last_batches();
-    Some(last_batches)
-}
+    fn last_batches(&self) -> Option<BTreeMap<i64, i64>> {
+        Some(self.0.upgrade()?.producers.borrow().last_batches())
+    }
 
-/// Nothing is cleaned once the partition is gone.
-fn stable_end_of(partition: &Weak<Partition>) -> i64 {
-    let partition = partition.upgrade();
-    partition.map_or(0, |partition| partition.last_stable_offset().0)
+    /// Nothing is cleaned once the partition is gone.
+    fn stable_end(&self) -> i64 {
+        let partition = self.0.upgrade();
+        partition.map_or(0, |partition| partition.last_stable_offset().0)
+    }
 }
 
 /// What storage has to know of a topic's configuration.

@@ -39,7 +39,8 @@ pub use config::{Compaction, LogConfig, StorageConfig};
 pub use error::{Corrupt, ReadError, StorageError};
 pub use ids::{Generation, Timeline, TopicPartition, owner};
 pub use log::{
-    AbortedTransaction, Appended, BatchSummary, Log, Read, RecoveredProducers, Sync, TimestampHit,
+    AbortedTransaction, Appended, BatchSummary, Log, LogObserver, Read, RecoveredProducers, Sync,
+    TimestampHit,
 };
 pub use offsets::{AppendedEnd, DurableEnd, WrittenEnd};
 pub use recovery::{MetadataReplay, Recovered, RecoveryReport, ShardSeed, TopicEra, recover};

@@ -5,8 +5,6 @@
 //! is appended to, and what the WAL still cares for, is out of reach. Nothing is removed here: what
 //! [`Log::replace`] returns may go once a checkpoint without it is durable.
 
-use std::collections::BTreeMap;
-use std::rc::Rc;
 
 use tailwater_shards::planted::{self, Planted};
 
@@ -52,9 +50,6 @@ impl From<Segment> for Doomed {
     }
 }
 
-/// The function that tells each active producer's last batch, by its last offset.
-pub(super) type LastBatches = Rc<dyn Fn() -> Option<BTreeMap<i64, i64>>>;
-
 /// The segments before the last, with where each ends.
 fn closed(state: &Contents, durable: i64) -> impl Iterator<Item = (&Segment, i64)> {
     let ends = state.segments.iter().skip(1).map(|next| next.base);
@@ -66,31 +61,6 @@ fn closed(state: &Contents, durable: i64) -> impl Iterator<Item = (&Segment, i64
 }
 
 impl Log {
-    /// Gives the function that cleaning calls for the last batch of each producer that is known: such
-    /// a batch stays, without records if need be. Without the function, or while it does not know,
-    /// every producer's batches do.
-    pub fn set_last_batches(&self, last_batches: Rc<dyn Fn() -> Option<BTreeMap<i64, i64>>>) {
-        self.inner.producers.borrow_mut().last_batches = Some(last_batches);
-    }
-
-    pub(crate) fn last_batches(&self) -> Option<BTreeMap<i64, i64>> {
-        let last_batches = self.inner.producers.borrow().last_batches.clone();
-        last_batches.and_then(|last_batches| last_batches())
-    }
-
-    /// Gives the function that tells below which offset no transaction is open: nothing above is cleaned.
-    /// Without it none ever is.
-    pub fn set_stable_end(&self, stable_end: Rc<dyn Fn() -> i64>) {
-        self.inner.producers.borrow_mut().stable_end = Some(stable_end);
-    }
-
-    /// Up to there may be cleaned.
-    pub(super) fn cleanable_end(&self) -> i64 {
-        let stable_end = self.inner.producers.borrow().stable_end.clone();
-        let durable = self.inner.durable.get();
-        stable_end.map_or(durable, |stable_end| stable_end().min(durable))
-    }
-
     /// How the log is to be cleaned, if it is and can be.
     pub(crate) fn compaction(&self) -> Option<Compaction> {
         if self.is_dropped() || self.health().is_err() || self.inner.uncleanable.get() {

@@ -15,6 +15,7 @@ mod cold;
 mod compact;
 mod copy;
 mod epochs;
+mod observer;
 mod read;
 mod record;
 mod retention;
@@ -29,13 +30,13 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::rc::{Rc, Weak};
 
-use bytes::Bytes;
-
 pub use self::aborted::AbortedTransaction;
 pub(crate) use self::aborted::{Aborted, read as read_aborted};
 pub(crate) use self::behind::WriteBehind;
 pub(crate) use self::compact::{CleanSource, Doomed};
 pub(crate) use self::epochs::Epochs;
+pub use self::observer::LogObserver;
+use self::observer::Producers;
 pub(crate) use self::record::{PartitionRecord, SegmentRecord};
 pub(crate) use self::seed::{SeedLog, SeedRun};
 pub(crate) use self::tail::Tail;
@@ -96,7 +97,6 @@ struct Inner {
     /// A caller has opened it, not only recovery.
     opened: Cell<bool>,
     state: RefCell<Contents>,
-    observer: RefCell<Option<Rc<dyn Fn()>>>,
     producers: RefCell<Producers>,
     aborted: RefCell<Aborted>,
     /// How often aborted transactions were forgotten because their records went.
@@ -110,14 +110,6 @@ struct Contents {
     epochs: Epochs,
     /// The tickets of what is not durable yet: (end offset, ticket), one for each commit.
     tickets: VecDeque<(i64, Ticket)>,
-}
-
-#[derive(Default)]
-struct Producers {
-    recovered: RecoveredProducers,
-    snapshot: Option<Rc<dyn Fn() -> Bytes>>,
-    last_batches: Option<compact::LastBatches>,
-    stable_end: Option<Rc<dyn Fn() -> i64>>,
 }
 
 impl Log {
@@ -170,11 +162,7 @@ impl Log {
                 dropped: Cell::new(false),
                 opened: Cell::new(false),
                 state: RefCell::new(state),
-                observer: RefCell::new(None),
-                producers: RefCell::new(Producers {
-                    recovered: found.producers,
-                    ..Producers::default()
-                }),
+                producers: RefCell::new(Producers::Recovered(found.producers)),
                 aborted: RefCell::new(found.aborted),
                 aborted_trims: Cell::new(0),
                 damage: RefCell::new(found.damage.map(Box::new)),
@@ -278,12 +266,6 @@ impl Log {
         shared.wal.ticket_of_marks().filter(|_| is_owed)
     }
 
-    /// Calls `observer` after the written end, the durable end or the log start has moved, and
-    /// when the log is taken out of service. It must not block; it may append and read.
-    pub fn set_observer(&self, observer: Rc<dyn Fn()>) {
-        *self.inner.observer.borrow_mut() = Some(observer);
-    }
-
     pub(crate) fn observe(&self) {
         self.inner.observe();
     }
@@ -326,25 +308,6 @@ impl Log {
         let is_known = (0..=self.leader_epoch()).contains(&epoch);
         let last = is_known.then(|| (epochs.latest().unwrap_or(epoch), upto));
         epochs.end_of(epoch, upto).or(last)
-    }
-
-    /// The producer state that the start found. Replay it, then set the snapshot function.
-    #[must_use]
-    pub fn recovered_producers(&self) -> RecoveredProducers {
-        self.inner.producers.borrow().recovered.clone()
-    }
-
-    /// Gives the function that checkpoints call for the producer state as of the appended end.
-    /// What the start found is forgotten: the function knows it now.
-    pub fn set_producer_snapshot(&self, snapshot: Rc<dyn Fn() -> Bytes>) {
-        let mut producers = self.inner.producers.borrow_mut();
-        producers.snapshot = Some(snapshot);
-        producers.recovered = RecoveredProducers::default();
-    }
-
-    /// Whether nobody has yet taken the producer state that the start found.
-    pub(crate) fn has_unread_producers(&self) -> bool {
-        !self.inner.producers.borrow().recovered.batches.is_empty()
     }
 
     /// Whether the log is in service.

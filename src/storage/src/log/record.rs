@@ -458,17 +458,6 @@ impl Log {
             timeline: segment.timeline,
             stable_end: segment.stable_end,
         });
-        let producers = inner.producers.borrow();
-        let snapshot = producers.snapshot.clone();
-        let recovered = producers.recovered.clone();
-        drop(producers);
-        let producers = match snapshot {
-            Some(snapshot) => RecoveredProducers {
-                snapshot: Some((appended, snapshot())),
-                batches: Vec::new(),
-            },
-            None => recovered,
-        };
         let log_start = planted::twist(
             Planted::LogStartLostAtCheckpoint,
             inner.log_start.get(),
@@ -482,7 +471,7 @@ impl Log {
             end: appended,
             segments: segments.collect(),
             epochs: state.epochs.entries().to_vec(),
-            producers,
+            producers: self.producers_now(),
             aborted: inner.aborted.borrow().clone(),
             damage: inner.damage.borrow().as_deref().cloned(),
             cleaned_upto: inner.cleaned_upto.get(),

@@ -70,9 +70,8 @@ impl Tenant for Inner {
     }
 
     fn observe(&self) {
-        let observer = self.observer.borrow().clone();
-        if let Some(observer) = observer {
-            observer();
+        if let Some(observer) = self.observer() {
+            observer.moved();
         }
     }
 }

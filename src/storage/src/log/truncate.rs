@@ -10,7 +10,9 @@ use tailwater_shards::planted::{self, Planted};
 use tailwater_shards::{fatal, spawn};
 
 use super::compact::source;
-use super::{AbortedTransaction, CleanSource, Doomed, Epochs, Log, RecoveredProducers, Tail};
+use super::{
+    AbortedTransaction, CleanSource, Doomed, Epochs, Log, Producers, RecoveredProducers, Tail,
+};
 use crate::background::pause;
 use crate::checkpoint::take::checkpoint;
 use crate::compaction::{self, Halt};
@@ -53,7 +55,7 @@ impl Log {
     /// must. When this returns, the truncation survives a power cut.
     ///
     /// `on_cut` is called with the new end at the moment of the change, if there is one: from then on the
-    /// function of [`Log::set_producer_snapshot`] has to tell the producers as of that end. Await this to its
+    /// log's [observer](super::LogObserver) has to tell the producers as of that end. Await this to its
     /// end unless the shard stops: until then the log takes no appends.
     ///
     /// # Errors
@@ -286,7 +288,9 @@ impl Log {
         for cell in [&inner.cleaned_upto, &inner.gaps_upto] {
             cell.set(cell.get().min(end));
         }
-        inner.producers.borrow_mut().recovered = RecoveredProducers::default();
+        if let Producers::Recovered(found) = &mut *inner.producers.borrow_mut() {
+            *found = RecoveredProducers::default();
+        }
         inner.timeline.set(self.timeline().next());
         self.mark_changed();
         doomed

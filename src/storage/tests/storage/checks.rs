@@ -1,11 +1,12 @@
 //! Comparing what a start found with the model.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
 use tailwater_record::batches;
-use tailwater_storage::{Log, MetadataReplay, ReadError};
+use tailwater_storage::{Log, LogObserver, MetadataReplay, ReadError, TopicPartition};
 
 use crate::harness::{Known, Model, Partition};
 
@@ -135,14 +136,30 @@ fn check_producers(log: &Log, partition: &Partition) -> i32 {
     expected.map_or(0, |sequence| sequence + 1)
 }
 
-/// Sets the function that checkpoints call: the last sequence of the model.
-pub fn set_producers(model: &Rc<RefCell<Model>>, log: &Log) {
-    let (model, tp) = (Rc::clone(model), log.topic_partition());
-    log.set_producer_snapshot(Rc::new(move || {
-        let model = model.borrow();
-        let last = model.partitions.get(&tp).map_or(-1, |p| p.sequence - 1);
+/// Tells checkpoints the last sequence of the model.
+struct LastSequence(Rc<RefCell<Model>>, TopicPartition);
+
+impl LogObserver for LastSequence {
+    fn moved(&self) {}
+
+    fn producer_snapshot(&self) -> Bytes {
+        let model = self.0.borrow();
+        let last = model.partitions.get(&self.1).map_or(-1, |p| p.sequence - 1);
         Bytes::copy_from_slice(&last.to_le_bytes())
-    }));
+    }
+
+    fn last_batches(&self) -> Option<BTreeMap<i64, i64>> {
+        None
+    }
+
+    fn stable_end(&self) -> i64 {
+        i64::MAX
+    }
+}
+
+pub fn set_producers(model: &Rc<RefCell<Model>>, log: &Log) {
+    let observer = LastSequence(Rc::clone(model), log.topic_partition());
+    log.set_observer(Rc::new(observer));
 }
 
 pub async fn read_all(log: &Log) -> Vec<(i64, i64, u32, i32)> {

@@ -12,8 +12,8 @@ use tailwater_record::{BatchBuilder, BatchHeader, Codec, Compression, NewRecord}
 use tailwater_shards::sim::{CutKind, CutMoment, Ending, Simulation};
 use tailwater_shards::{ShardId, sleep, spawn, wall_clock_ms};
 use tailwater_storage::{
-    Compaction, Log, LogConfig, ShardSeed, Storage, StorageConfig, StorageError, Sync, TopicEra,
-    TopicPartition, owner, recover,
+    Compaction, Log, LogConfig, LogObserver, ShardSeed, Storage, StorageConfig, StorageError, Sync,
+    TopicEra, TopicPartition, owner, recover,
 };
 use uuid::Uuid;
 
@@ -161,10 +161,8 @@ impl Boot {
             .map(|tp| storage.open_log(tp, self.log.clone(), epoch).unwrap())
             .collect();
         for log in &logs {
-            let (model, tp) = (Rc::clone(&self.model), log.topic_partition());
-            log.set_last_batches(Rc::new(move || Some(last_batches(&model, tp.partition))));
-            // Until somebody keeps them, no segment is complete.
-            log.set_producer_snapshot(Rc::new(Bytes::new));
+            let partition = log.topic_partition().partition;
+            log.set_observer(Rc::new(LastBatches(Rc::clone(&self.model), partition)));
             check_start(&self.model, log).await;
         }
         self.checked.set(self.checked.get() + 1);
@@ -205,13 +203,27 @@ impl Boot {
     }
 }
 
-fn last_batches(model: &RefCell<Model>, partition: i32) -> BTreeMap<i64, i64> {
-    let model = model.borrow();
-    let batches = model.partitions.get(&partition).map(|p| &p.batches);
-    let batches = batches.into_iter().flatten();
-    batches
-        .map(|(_, batch)| (batch.producer, batch.last))
-        .collect()
+/// Tells cleaning the last batches of a partition of the model.
+struct LastBatches(Rc<RefCell<Model>>, i32);
+
+impl LogObserver for LastBatches {
+    fn moved(&self) {}
+
+    fn producer_snapshot(&self) -> Bytes {
+        Bytes::new()
+    }
+
+    fn last_batches(&self) -> Option<BTreeMap<i64, i64>> {
+        let model = self.0.borrow();
+        let batches = model.partitions.get(&self.1).map(|p| &p.batches);
+        let batches = batches.into_iter().flatten();
+        let last = batches.map(|(_, batch)| (batch.producer, batch.last));
+        Some(last.collect())
+    }
+
+    fn stable_end(&self) -> i64 {
+        i64::MAX
+    }
 }
 
 fn append(model: &Rc<RefCell<Model>>, storage: &Storage, log: &Log) {
