@@ -360,10 +360,10 @@ impl Partition {
         }
     }
 
-    /// Takes over changed configurations.
-    pub(crate) fn configure(&self, topic: Arc<Topic>) {
+    /// Takes over changed configurations. `config` is the topic's [`log_config`].
+    pub(crate) fn configure(&self, topic: Arc<Topic>, config: Rc<LogConfig>) {
         assert_eq!(topic.id, self.tp.topic, "a partition stays with its topic");
-        self.log.configure(log_config(&topic));
+        self.log.configure(config);
         self.write_caching.set(is_write_cached(&topic));
         self.topic.replace(topic);
         self.take_notice_down();

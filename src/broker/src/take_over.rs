@@ -63,6 +63,7 @@ impl Inner {
     }
 
     pub(crate) fn open_partitions(&self, topic: &Arc<Topic>) -> Result<(), BrokerError> {
+        let config = Rc::new(log_config(topic));
         for tp in self.own_partitions(topic) {
             if self.partitions.borrow().contains(tp) {
                 continue;
@@ -72,7 +73,7 @@ impl Inner {
                 Some(_) => -1,
                 None => self.leader_epoch(topic, tp.partition),
             };
-            let opened = self.storage.open_log(tp, log_config(topic), epoch);
+            let opened = self.storage.open_log(tp, Rc::clone(&config), epoch);
             let log = opened.map_err(|error| BrokerError::Storage {
                 detail: error.to_string(),
             })?;
@@ -95,10 +96,11 @@ impl Inner {
     }
 
     fn configure(&self, topic: &Arc<Topic>) {
+        let config = Rc::new(log_config(topic));
         for tp in self.own_partitions(topic) {
             let partition = self.partitions.borrow().find(tp);
             if let Ok(partition) = partition {
-                partition.configure(topic.clone());
+                partition.configure(topic.clone(), Rc::clone(&config));
             }
         }
     }

@@ -62,8 +62,9 @@ pub(crate) struct Shared {
 impl Shared {
     /// Takes over what a start has found of its logs, and the old WAL files that hold parts of them.
     fn take_logs(self: &Rc<Self>, logs: Vec<(TopicPartition, SeedLog)>, old: &[Rc<WalFile>]) {
+        let config = Rc::default();
         for (tp, log) in logs {
-            let log = Log::new(tp, Rc::downgrade(self), log, old);
+            let log = Log::new(tp, Rc::downgrade(self), Rc::clone(&config), log, old);
             log.mark_changed();
             if log.log_start() > 0 {
                 self.trim_wanted.borrow_mut().insert(tp);
@@ -236,7 +237,7 @@ impl Storage {
     pub fn open_log(
         &self,
         tp: TopicPartition,
-        config: LogConfig,
+        config: impl Into<Rc<LogConfig>>,
         leader_epoch: i32,
     ) -> Result<Log, StorageError> {
         if self.shared.stopping.get() {
@@ -248,9 +249,9 @@ impl Storage {
             .logs
             .borrow_mut()
             .entry(tp)
-            .or_insert_with(|| Log::new(tp, weak, SeedLog::default(), &[]))
+            .or_insert_with(|| Log::new(tp, weak, Rc::default(), SeedLog::default(), &[]))
             .clone();
-        log.open(config, leader_epoch);
+        log.open(config.into(), leader_epoch);
         Ok(log)
     }
 

@@ -37,6 +37,10 @@ impl Epochs {
         {
             self.entries.pop();
         }
+        if self.entries.is_empty() {
+            // Most logs have one.
+            self.entries.reserve_exact(1);
+        }
         self.entries.push((epoch, start));
     }
 

@@ -62,7 +62,8 @@ pub struct Log {
 struct Inner {
     tp: TopicPartition,
     shared: Weak<Shared>,
-    config: RefCell<LogConfig>,
+    /// The logs of a topic share it.
+    config: RefCell<Rc<LogConfig>>,
     appended: Cell<i64>,
     written: Cell<i64>,
     durable: Cell<i64>,
@@ -113,10 +114,11 @@ struct Contents {
 }
 
 impl Log {
-    /// The log that recovery has `found`, whose runs lie in the `old` WAL files.
+    /// The log that recovery has `found`, whose runs lie in the `old` WAL files. `config` holds until it is opened.
     pub(crate) fn new(
         tp: TopicPartition,
         shared: Weak<Shared>,
+        config: Rc<LogConfig>,
         found: SeedLog,
         old: &[Rc<WalFile>],
     ) -> Self {
@@ -139,7 +141,7 @@ impl Log {
             inner: Rc::new(Inner {
                 tp,
                 shared,
-                config: RefCell::default(),
+                config: RefCell::new(config),
                 appended: Cell::new(found.end),
                 written: Cell::new(found.end),
                 durable: Cell::new(found.end),
@@ -162,7 +164,7 @@ impl Log {
                 dropped: Cell::new(false),
                 opened: Cell::new(false),
                 state: RefCell::new(state),
-                producers: RefCell::new(Producers::Recovered(found.producers)),
+                producers: RefCell::new(Producers::Recovered(Box::new(found.producers))),
                 aborted: RefCell::new(found.aborted),
                 aborted_trims: Cell::new(0),
                 damage: RefCell::new(found.damage.map(Box::new)),
@@ -176,7 +178,7 @@ impl Log {
         self.inner.tp
     }
 
-    pub(crate) fn open(&self, config: LogConfig, leader_epoch: i32) {
+    pub(crate) fn open(&self, config: Rc<LogConfig>, leader_epoch: i32) {
         self.configure(config);
         self.inner.opened.set(true);
         if leader_epoch > self.inner.leader_epoch.get() {
@@ -191,8 +193,8 @@ impl Log {
     }
 
     /// Takes the topic's new configuration; it holds from the next append on.
-    pub fn configure(&self, config: LogConfig) {
-        let before = self.inner.config.replace(config);
+    pub fn configure(&self, config: impl Into<Rc<LogConfig>>) {
+        let before = self.inner.config.replace(config.into());
         self.inner.was_compacted.set(
             self.inner.was_compacted.get() || self.inner.has_gaps.get() || before.compact.is_some(),
         );

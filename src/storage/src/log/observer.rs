@@ -27,7 +27,7 @@ pub trait LogObserver {
 /// Who knows the producers of a log.
 pub(super) enum Producers {
     /// The log itself, as the start found them, until it has an observer.
-    Recovered(RecoveredProducers),
+    Recovered(Box<RecoveredProducers>),
     Observed(Rc<dyn LogObserver>),
 }
 
@@ -36,7 +36,7 @@ impl Log {
     #[must_use]
     pub fn recovered_producers(&self) -> RecoveredProducers {
         match &*self.inner.producers.borrow() {
-            Producers::Recovered(found) => found.clone(),
+            Producers::Recovered(found) => RecoveredProducers::clone(found),
             Producers::Observed(_) => RecoveredProducers::default(),
         }
     }

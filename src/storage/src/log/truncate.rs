@@ -289,7 +289,7 @@ impl Log {
             cell.set(cell.get().min(end));
         }
         if let Producers::Recovered(found) = &mut *inner.producers.borrow_mut() {
-            *found = RecoveredProducers::default();
+            **found = RecoveredProducers::default();
         }
         inner.timeline.set(self.timeline().next());
         self.mark_changed();
