@@ -215,7 +215,7 @@ impl Follower {
             .as_ref()
             .is_some_and(|before| before.problem == problem);
         state.has_gaps |= is_repeated && matches!(problem, Problem::Gap { .. });
-        let (pause, is_news) = next_pause(before.map(|before| before.pause), &problem, is_repeated);
+        let (pause, is_news) = next_pause(before.map(|had| (had.problem, had.pause)), &problem);
         if is_news && self.replica.follows() {
             tracing::warn!(topic = %self.topic, partition = self.index(), "shadow: {problem}");
         }
@@ -270,16 +270,21 @@ impl Follower {
 }
 
 /// The pause after a problem, which doubles the one `before`; and whether the log is to tell of the problem.
-fn next_pause(before: Option<Duration>, problem: &Problem, is_repeated: bool) -> (Duration, bool) {
-    let pause = before.map_or(PAUSE_MIN, |before| (before * 2).min(PAUSE_MAX));
+fn next_pause(before: Option<(Problem, Duration)>, problem: &Problem) -> (Duration, bool) {
+    let (had, paused) = before.unzip();
+    let pause = paused.map_or(PAUSE_MIN, |paused| (paused * 2).min(PAUSE_MAX));
+    let is_refusal =
+        |problem: &Problem| matches!(problem, Problem::NoSuchTopic | Problem::Refused(_));
     let is_news = match problem {
         // A connection's failure is told once for all its partitions.
         Problem::Source(_) => false,
-        // Leaders move all the time: a refusal is told when the trouble has lasted some seconds.
-        _ if problem.doubts_routes() => {
-            pause == PAUSE_MAX && (before < Some(pause) || !is_repeated)
+        // Leaders move all the time: a refusal is told when the trouble has lasted some seconds, and
+        // stands for the refusals that follow it.
+        _ if is_refusal(problem) => {
+            let was_told = paused == Some(PAUSE_MAX) && had.as_ref().is_some_and(is_refusal);
+            pause == PAUSE_MAX && !was_told
         }
-        _ => !is_repeated,
+        _ => had.as_ref() != Some(problem),
     };
     (pause, is_news)
 }
@@ -288,12 +293,13 @@ fn next_pause(before: Option<Duration>, problem: &Problem, is_repeated: bool) ->
 mod tests {
     use super::*;
 
-    /// After how many failures in a row the log tells of the problem.
-    fn told_after(problem: &Problem) -> Vec<usize> {
+    /// After how many failures in a row the log tells of these problems, which take turns.
+    fn told_after(problems: &[Problem]) -> Vec<usize> {
         let mut before = None;
         let is_told = |count: &usize| {
-            let (pause, is_news) = next_pause(before, problem, *count > 1);
-            before = Some(pause);
+            let problem = &problems[count % problems.len()];
+            let (pause, is_news) = next_pause(before.take(), problem);
+            before = Some((problem.clone(), pause));
             is_news
         };
         (1..20).filter(is_told).collect()
@@ -301,8 +307,9 @@ mod tests {
 
     #[test]
     fn a_refusal_that_lasts_is_told_once_and_one_that_passes_is_not() {
-        assert_eq!(told_after(&Problem::Refused(75)), [8]);
-        assert_eq!(told_after(&Problem::MayNotRead), [1]);
-        assert!(told_after(&Problem::Source(String::new())).is_empty());
+        assert_eq!(told_after(&[Problem::Refused(75)]), [8]);
+        assert_eq!(told_after(&[74, 75].map(Problem::Refused)), [8]);
+        assert_eq!(told_after(&[Problem::MayNotRead]), [1]);
+        assert!(told_after(&[Problem::Source(String::new())]).is_empty());
     }
 }
