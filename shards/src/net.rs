@@ -173,7 +173,7 @@ impl Stream {
     }
 
     /// Ready when a read may find something. Where the engine has already received all there is, 2 KiB at most,
-    /// these bytes in their buffer, which saves a copy; `None`: call [`Stream::poll_read`].
+    /// these bytes in a buffer that they fill by half at least; `None`: call [`Stream::poll_read`].
     #[inline]
     pub fn poll_received(&self, cx: &mut Context<'_>) -> Poll<io::Result<Option<Vec<u8>>>> {
         match &self.inner {

@@ -188,11 +188,10 @@ impl<R: ByteSource> FrameReader<R> {
         polled
     }
 
-    /// A buffer that one frame fills by half at least becomes that frame, and is charged whole.
+    /// A buffer that holds exactly one frame becomes that frame, and is charged whole.
     fn adopt_as_frame(&mut self, came: Vec<u8>) -> Result<Option<Frame>, FrameError> {
         let (memory, holding) = (&self.resources.request_memory, &self.control.holding);
         if let Some((&prefix, rest)) = came.split_first_chunk()
-            && came.len() * 2 >= came.capacity()
             && parse_length(prefix, self.bytes_max()).is_ok_and(|length| length == rest.len())
             && let Some(charge) = memory.try_charge(came.capacity(), holding)
         {

@@ -5,7 +5,6 @@
 //! is appended to, and what the WAL still cares for, is out of reach. Nothing is removed here: what
 //! [`Log::replace`] returns may go once a checkpoint without it is durable.
 
-
 use tailwater_shards::planted::{self, Planted};
 
 use super::{Contents, Log};
