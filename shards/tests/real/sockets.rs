@@ -366,6 +366,26 @@ fn more_arrivals_at_once_than_a_ring_has_buffers_are_all_read() {
 }
 
 #[test]
+fn a_buffer_that_comes_with_its_bytes_is_half_full_at_least() {
+    on_shards(1, |_| async {
+        for len in [1, 1023, 1024, 2047] {
+            let (client, server) = pair().await;
+            let reader = shards::spawn("reader", async move {
+                poll_fn(|cx| server.poll_received(cx)).await.unwrap()
+            });
+            shards::yield_now().await;
+            write(&client, &vec![7; len]).await.unwrap();
+            // Only a ring has buffers.
+            if let Some(came) = reader.await.unwrap() {
+                assert_eq!(came, vec![7; len]);
+                assert!(came.capacity() <= 2 * len, "{} for {len}", came.capacity());
+            }
+        }
+    })
+    .unwrap();
+}
+
+#[test]
 fn all_bytes_move_where_the_kernel_refuses_a_ring_its_buffers() {
     const IORING_REGISTER_PBUF_RING: u32 = 22;
     let refused = std::thread::spawn(|| {

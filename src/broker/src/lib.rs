@@ -45,6 +45,5 @@ pub use partition::{Back, HighWatermark, LastStableOffset, PartitionFigures};
 
 pub use shadow::Replica;
 
-/// What there is one of for each partition of a request, or for each shard: nearly always one, which then
-/// takes no memory of its own.
+/// A list that nearly always has one item, which then needs no allocation.
 pub type Parts<T> = smallvec::SmallVec<[T; 1]>;

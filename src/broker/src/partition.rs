@@ -452,7 +452,7 @@ impl Partition {
         }
     }
 
-    /// An end has moved: the high watermark from `before` by so many bytes, or the log start.
+    /// The high watermark has moved from `before`, making `bytes` visible, or the log start has moved.
     fn tell_fetches(&self, before: i64, bytes: u64) {
         if planted::is(Planted::FetchNotWoken) && bytes > 0 {
             return;

@@ -77,8 +77,8 @@ struct Kept {
 }
 
 impl Buckets {
-    /// The bucket of an entity, whoever uses it. It stays until all that was used is paid for: who goes and comes
-    /// again owes the same. A debt is paid at the `rate` of now, as in Kafka: a quota that is raised frees its user.
+    /// The bucket of an entity, whoever uses it. It stays until all that was used is paid for, so a client that
+    /// reconnects owes the same. If `rate` differs from the last caller's, the debt is rescaled to it, as in Kafka.
     pub fn of(&self, key: QuotaKey, entity: &Entity, rate: f64, now_ns: u64) -> Arc<Bucket> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(kept) = all.get_mut(&(key, entity.clone())) {

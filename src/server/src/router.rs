@@ -206,22 +206,22 @@ impl Service for Router {
         match exchange.request.body {
             Some(Request::Produce(_)) => Box::pin(async move {
                 let produce = exchange.request.produce.as_mut();
-                produce.expect("it has begun").submit().await;
+                produce.expect("`begin` has seen a Produce").submit().await;
                 exchange
             }),
-            Some(Request::Fetch(_)) => replied(exchange, async |context, body, stages| {
+            Some(Request::Fetch(_)) => stage_of_handler(exchange, async |context, body, stages| {
                 let Request::Fetch(body) = body else {
-                    unreachable!("it was matched just now");
+                    unreachable!("the outer match saw a Fetch");
                 };
                 let lags = || self.transport.lags();
                 handlers::fetch::handle(&self.shard, context, body, &lags, stages).await
             }),
             Some(Request::SaslHandshake(_) | Request::SaslAuthenticate(_)) => {
-                replied(exchange, async |context, body, stages| {
+                stage_of_handler(exchange, async |context, body, stages| {
                     sasl_authenticate::login(&self.shard, context, body, stages).await
                 })
             }
-            _ => replied(exchange, async |context, body, stages| {
+            _ => stage_of_handler(exchange, async |context, body, stages| {
                 self.answer(context, body, stages).await
             }),
         }
@@ -238,7 +238,7 @@ impl Service for Router {
 }
 
 /// Gives the request to its handler, and the handler's reply to the exchange.
-fn replied<'a>(
+fn stage_of_handler<'a>(
     mut exchange: Box<Exchange<Incoming>>,
     handler: impl AsyncFnOnce(&RequestContext, Request, &mut Stages) -> Reply + 'a,
 ) -> OrderedStage<'a, Incoming> {
@@ -246,7 +246,7 @@ fn replied<'a>(
         let (request, stages) = (&mut exchange.request, &mut exchange.stages);
         let body = request.body.take().expect("a request begins once");
         exchange.reply = handler(&request.context, body, stages).await;
-        // No longer charged.
+        // No charge covers the client id from here on, so the request lets go of it.
         request.context.client_id = None;
         exchange
     })

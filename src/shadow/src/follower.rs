@@ -16,10 +16,7 @@ use uuid::Uuid;
 
 use crate::board::Progress;
 use crate::problem::Problem;
-
-/// After a problem a partition is left out of fetches, twice as long each time.
-const PAUSE_MIN: Duration = Duration::from_millis(50);
-const PAUSE_MAX: Duration = Duration::from_secs(5);
+use crate::trouble::Trouble;
 
 /// A source that has been silent for longer counts as that far ahead.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
@@ -79,12 +76,6 @@ struct Following {
     agreed_with: Option<Leader>,
 }
 
-struct Trouble {
-    problem: Problem,
-    pause: Duration,
-    until: Instant,
-}
-
 /// A follower that one fetcher has to itself, until this is dropped.
 pub(crate) struct Claim<'a>(&'a Follower);
 
@@ -133,7 +124,7 @@ impl Follower {
         if std::mem::replace(&mut state.leader, leader) != leader
             && let Some(trouble) = &mut state.trouble
         {
-            (trouble.pause, trouble.until) = (PAUSE_MIN, now());
+            trouble.end_pause(now());
         }
     }
 
@@ -211,19 +202,13 @@ impl Follower {
     pub(crate) fn fail(&self, problem: Problem) {
         let mut state = self.state.borrow_mut();
         let before = state.trouble.take();
-        let is_repeated = before
-            .as_ref()
-            .is_some_and(|before| before.problem == problem);
+        let is_repeated = before.as_ref().is_some_and(|had| had.problem == problem);
         state.has_gaps |= is_repeated && matches!(problem, Problem::Gap { .. });
-        let (pause, is_news) = next_pause(before.map(|had| (had.problem, had.pause)), &problem);
-        if is_news && self.replica.follows() {
+        let trouble = state.trouble.insert(Trouble::after(before, problem, now()));
+        if trouble.is_news && self.replica.follows() {
+            let problem = &trouble.problem;
             tracing::warn!(topic = %self.topic, partition = self.index(), "shadow: {problem}");
         }
-        state.trouble = Some(Trouble {
-            problem,
-            pause,
-            until: now() + pause,
-        });
     }
 
     pub(crate) fn progress(&self) -> Progress {
@@ -266,50 +251,5 @@ impl Follower {
         }
         progress.problem = problem.map(|problem| format!("partition {}: {problem}", self.index()));
         progress
-    }
-}
-
-/// The pause after a problem, which doubles the one `before`; and whether the log is to tell of the problem.
-fn next_pause(before: Option<(Problem, Duration)>, problem: &Problem) -> (Duration, bool) {
-    let (had, paused) = before.unzip();
-    let pause = paused.map_or(PAUSE_MIN, |paused| (paused * 2).min(PAUSE_MAX));
-    let is_refusal =
-        |problem: &Problem| matches!(problem, Problem::NoSuchTopic | Problem::Refused(_));
-    let is_news = match problem {
-        // A connection's failure is told once for all its partitions.
-        Problem::Source(_) => false,
-        // Leaders move all the time: a refusal is told when the trouble has lasted some seconds, and
-        // stands for the refusals that follow it.
-        _ if is_refusal(problem) => {
-            let was_told = paused == Some(PAUSE_MAX) && had.as_ref().is_some_and(is_refusal);
-            pause == PAUSE_MAX && !was_told
-        }
-        _ => had.as_ref() != Some(problem),
-    };
-    (pause, is_news)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// After how many failures in a row the log tells of these problems, which take turns.
-    fn told_after(problems: &[Problem]) -> Vec<usize> {
-        let mut before = None;
-        let is_told = |count: &usize| {
-            let problem = &problems[count % problems.len()];
-            let (pause, is_news) = next_pause(before.take(), problem);
-            before = Some((problem.clone(), pause));
-            is_news
-        };
-        (1..20).filter(is_told).collect()
-    }
-
-    #[test]
-    fn a_refusal_that_lasts_is_told_once_and_one_that_passes_is_not() {
-        assert_eq!(told_after(&[Problem::Refused(75)]), [8]);
-        assert_eq!(told_after(&[74, 75].map(Problem::Refused)), [8]);
-        assert_eq!(told_after(&[Problem::MayNotRead]), [1]);
-        assert!(told_after(&[Problem::Source(String::new())]).is_empty());
     }
 }

@@ -20,6 +20,7 @@ mod session;
 mod shard;
 mod status;
 mod survey;
+mod trouble;
 mod vet;
 
 use std::sync::Arc;

@@ -45,6 +45,7 @@ pub(crate) async fn run(shadow: Arc<Shadow>, broker: Broker) {
             routes = latest;
             own.route(&routes, &mut followers);
         }
+        // Fetchers that still run stay.
         fetchers.retain(|_, task| task.now_or_never().is_none());
         for node in own.led_by.borrow().keys() {
             fetchers

@@ -1,13 +1,13 @@
 //! Queues whose growth costs neither idle memory nor a pause.
 //!
-//! A `VecDeque` begins with room for four and grows by copying all that it has. Ten thousand idle logs pay for
-//! the first. A shard pays for the second: a thousand logs that are written to alike double in the same commit.
+//! A `VecDeque` begins with room for four items, which ten thousand idle logs waste. It grows by copying, which
+//! holds a shard when a thousand logs double in one commit.
 
 use std::collections::VecDeque;
 use std::ops::{Index, IndexMut, Range};
 
-/// The most items that one push moves.
-const CHUNK_ITEMS: usize = 32;
+/// Items in a full page.
+const PAGE_ITEMS: usize = 32;
 
 /// Appends to a queue that mostly has one item: it grows from one, not from four.
 pub(crate) fn push_sparingly<T>(queue: &mut VecDeque<T>, item: T) {
@@ -17,40 +17,40 @@ pub(crate) fn push_sparingly<T>(queue: &mut VecDeque<T>, item: T) {
     queue.push_back(item);
 }
 
-/// A queue in chunks, with access by index. It takes memory and gives it back a chunk at a time.
+/// A queue in pages, with access by index. It takes memory and gives it back a page at a time.
 ///
-/// Invariants: no chunk is empty; every chunk but the first and the last is full.
+/// Invariants: no page is empty; every page but the first and the last is full.
 #[derive(Debug)]
-pub(crate) struct ChunkedDeque<T> {
-    chunks: VecDeque<VecDeque<T>>,
+pub(crate) struct PagedDeque<T> {
+    pages: VecDeque<VecDeque<T>>,
     len: usize,
 }
 
-impl<T> Default for ChunkedDeque<T> {
+impl<T> Default for PagedDeque<T> {
     fn default() -> Self {
         Self {
-            chunks: VecDeque::new(),
+            pages: VecDeque::new(),
             len: 0,
         }
     }
 }
 
-impl<T> ChunkedDeque<T> {
+impl<T> PagedDeque<T> {
     pub(crate) fn len(&self) -> usize {
         self.len
     }
 
     pub(crate) fn front(&self) -> Option<&T> {
-        self.chunks.front()?.front()
+        self.pages.front()?.front()
     }
 
     pub(crate) fn back(&self) -> Option<&T> {
-        self.chunks.back()?.back()
+        self.pages.back()?.back()
     }
 
     pub(crate) fn get(&self, index: usize) -> Option<&T> {
-        let (chunk, within) = self.locate(index);
-        self.chunks.get(chunk)?.get(within)
+        let (page, within) = self.locate(index);
+        self.pages.get(page)?.get(within)
     }
 
     /// The items at these indexes, which must all have one.
@@ -62,42 +62,42 @@ impl<T> ChunkedDeque<T> {
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
-        self.chunks.iter().flatten()
+        self.pages.iter().flatten()
     }
 
     /// The index of the first item that is not `before`. All that are must come first.
     pub(crate) fn partition_point(&self, before: impl Fn(&T) -> bool) -> usize {
-        let is_wholly_before = |chunk: &VecDeque<T>| chunk.back().is_some_and(&before);
-        let whole = self.chunks.partition_point(is_wholly_before);
-        match self.chunks.get(whole) {
+        let is_wholly_before = |page: &VecDeque<T>| page.back().is_some_and(&before);
+        let whole = self.pages.partition_point(is_wholly_before);
+        match self.pages.get(whole) {
             None => self.len,
-            Some(chunk) if whole == 0 => chunk.partition_point(before),
-            Some(chunk) => {
-                self.first_len() + (whole - 1) * CHUNK_ITEMS + chunk.partition_point(before)
+            Some(page) if whole == 0 => page.partition_point(before),
+            Some(page) => {
+                self.first_len() + (whole - 1) * PAGE_ITEMS + page.partition_point(before)
             }
         }
     }
 
     pub(crate) fn push_back(&mut self, item: T) {
         self.len += 1;
-        match self.chunks.back_mut() {
-            Some(last) if last.len() < CHUNK_ITEMS => push_sparingly(last, item),
+        match self.pages.back_mut() {
+            Some(last) if last.len() < PAGE_ITEMS => push_sparingly(last, item),
             last => {
-                let mut chunk = VecDeque::with_capacity(last.map_or(1, |_| CHUNK_ITEMS));
-                chunk.push_back(item);
-                push_sparingly(&mut self.chunks, chunk);
+                let mut page = VecDeque::with_capacity(last.map_or(1, |_| PAGE_ITEMS));
+                page.push_back(item);
+                push_sparingly(&mut self.pages, page);
             }
         }
     }
 
     pub(crate) fn pop_front_if(&mut self, goes: impl FnOnce(&T) -> bool) -> Option<T> {
-        let first = self.chunks.front_mut()?;
+        let first = self.pages.front_mut()?;
         let item = first.pop_front_if(|item| goes(item))?;
         self.len -= 1;
         if self.len == 0 {
-            self.chunks = VecDeque::new();
+            self.pages = VecDeque::new();
         } else if first.is_empty() {
-            self.chunks.pop_front();
+            self.pages.pop_front();
         }
         Some(item)
     }
@@ -109,47 +109,71 @@ impl<T> ChunkedDeque<T> {
         }
     }
 
-    /// Puts one item in the place of one or more. The items before them move.
-    pub(crate) fn replace(&mut self, range: Range<usize>, mut item: T) {
+    /// Puts one item in the place of one or more. Moves the items before them or those after them, whichever are fewer.
+    pub(crate) fn replace(&mut self, range: Range<usize>, item: T) {
+        assert!(!range.is_empty(), "an item is replaced");
         let gone = range.len() - 1;
-        std::mem::swap(&mut self[range.end - 1], &mut item);
         if gone == 0 {
-            return;
+            self[range.start] = item;
+        } else if range.start <= self.len - range.end {
+            let spare = std::mem::replace(&mut self[range.end - 1], item);
+            let moves = (0..range.start).rev().map(|from| (from, from + gone));
+            self.shift(moves, spare);
+            self.drop_front(gone);
+        } else {
+            let spare = std::mem::replace(&mut self[range.start], item);
+            self.shift((range.end..self.len).map(|from| (from, from - gone)), spare);
+            (0..gone).for_each(|_| self.drop_last());
         }
-        // `item` is one that goes from here on: it stands in for each that moves up.
-        for index in (0..range.start).rev() {
-            std::mem::swap(&mut self[index], &mut item);
-            std::mem::swap(&mut self[index + gone], &mut item);
+    }
+
+    pub(crate) fn check_invariants(&self) {
+        let lens = || self.pages.iter().map(VecDeque::len);
+        assert_eq!(lens().sum::<usize>(), self.len);
+        assert!(lens().all(|len| (1..=PAGE_ITEMS).contains(&len)));
+        assert!(lens().skip(1).rev().skip(1).all(|len| len == PAGE_ITEMS));
+    }
+
+    /// Moves items from one index to another. `spare`, which nobody needs, fills each place that is left.
+    fn shift(&mut self, moves: impl Iterator<Item = (usize, usize)>, mut spare: T) {
+        for (from, to) in moves {
+            let moved = std::mem::replace(&mut self[from], spare);
+            spare = std::mem::replace(&mut self[to], moved);
         }
-        self.drop_front(gone);
+    }
+
+    fn drop_last(&mut self) {
+        self.len -= 1;
+        self.pages.back_mut().expect("it has an item").pop_back();
+        self.pages.pop_back_if(|last| last.is_empty());
     }
 
     fn first_len(&self) -> usize {
-        self.chunks.front().map_or(0, VecDeque::len)
+        self.pages.front().map_or(0, VecDeque::len)
     }
 
-    /// The chunk of an index, and the index within that.
+    /// The page of an index, and the index within that.
     fn locate(&self, index: usize) -> (usize, usize) {
         match index.checked_sub(self.first_len()) {
             None => (0, index),
-            Some(after) => (1 + after / CHUNK_ITEMS, after % CHUNK_ITEMS),
+            Some(after) => (1 + after / PAGE_ITEMS, after % PAGE_ITEMS),
         }
     }
 }
 
-impl<T> Index<usize> for ChunkedDeque<T> {
+impl<T> Index<usize> for PagedDeque<T> {
     type Output = T;
 
     fn index(&self, index: usize) -> &T {
-        let (chunk, within) = self.locate(index);
-        &self.chunks[chunk][within]
+        let (page, within) = self.locate(index);
+        &self.pages[page][within]
     }
 }
 
-impl<T> IndexMut<usize> for ChunkedDeque<T> {
+impl<T> IndexMut<usize> for PagedDeque<T> {
     fn index_mut(&mut self, index: usize) -> &mut T {
-        let (chunk, within) = self.locate(index);
-        &mut self.chunks[chunk][within]
+        let (page, within) = self.locate(index);
+        &mut self.pages[page][within]
     }
 }
 
@@ -157,13 +181,14 @@ impl<T> IndexMut<usize> for ChunkedDeque<T> {
 mod tests {
     use super::*;
 
-    fn filled(items: Range<usize>) -> ChunkedDeque<usize> {
-        let mut queue = ChunkedDeque::default();
+    fn filled(items: Range<usize>) -> PagedDeque<usize> {
+        let mut queue = PagedDeque::default();
         items.for_each(|item| queue.push_back(item));
         queue
     }
 
-    fn assert_has(queue: &ChunkedDeque<usize>, items: &[usize]) {
+    fn assert_has(queue: &PagedDeque<usize>, items: &[usize]) {
+        queue.check_invariants();
         assert_eq!(queue.iter().copied().collect::<Vec<_>>(), items);
         assert!(queue.range(0..queue.len()).eq(items));
         assert_eq!((queue.front(), queue.back()), (items.first(), items.last()));
@@ -175,12 +200,12 @@ mod tests {
     }
 
     #[test]
-    fn items_are_found_wherever_the_chunks_begin_and_end() {
-        for pushed in 0..4 * CHUNK_ITEMS {
+    fn items_are_found_wherever_the_pages_begin_and_end() {
+        for pushed in 0..4 * PAGE_ITEMS {
             for dropped in 0..=pushed {
                 let mut queue = filled(0..pushed);
                 queue.drop_front(dropped);
-                let end = pushed + CHUNK_ITEMS + 1;
+                let end = pushed + PAGE_ITEMS + 1;
                 assert_has(&queue, &Vec::from_iter(dropped..pushed));
                 (pushed..end).for_each(|item| queue.push_back(item));
                 assert_has(&queue, &Vec::from_iter(dropped..end));
@@ -190,7 +215,7 @@ mod tests {
 
     #[test]
     fn one_item_takes_the_place_of_any_range() {
-        let len = 2 * CHUNK_ITEMS + 9;
+        let len = 2 * PAGE_ITEMS + 9;
         for begin in 0..len {
             for end in begin + 1..=len {
                 let (mut queue, mut items) = (filled(0..len), Vec::from_iter(0..len));
@@ -203,8 +228,17 @@ mod tests {
     }
 
     #[test]
+    fn a_replacement_near_one_end_leaves_the_other_alone() {
+        let mut queue = filled(0..1000);
+        let middle = std::ptr::from_ref(&queue[500]);
+        queue.replace(990..995, 990);
+        queue.replace(5..10, 5);
+        assert_eq!((queue[496], &raw const queue[496]), (500, middle));
+    }
+
+    #[test]
     fn an_item_stays_where_it_is_however_many_follow() {
-        let mut queue = filled(0..CHUNK_ITEMS);
+        let mut queue = filled(0..PAGE_ITEMS);
         let first = std::ptr::from_ref(&queue[0]);
         (0..100_000).for_each(|item| queue.push_back(item));
         assert_eq!(std::ptr::from_ref(&queue[0]), first);
@@ -213,8 +247,8 @@ mod tests {
     #[test]
     fn one_item_takes_room_for_one_and_none_takes_none() {
         let mut queue = filled(0..1);
-        assert_eq!(queue.chunks.capacity() * queue.chunks[0].capacity(), 1);
+        assert_eq!(queue.pages.capacity() * queue.pages[0].capacity(), 1);
         queue.drop_front(1);
-        assert_eq!(queue.chunks.capacity(), 0);
+        assert_eq!(queue.pages.capacity(), 0);
     }
 }

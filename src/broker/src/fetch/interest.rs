@@ -181,8 +181,7 @@ impl Interest {
         }
     }
 
-    /// A `false` for each slot.
-    fn flags(&self) -> SmallVec<[bool; 64]> {
+    fn false_for_each_slot(&self) -> SmallVec<[bool; 64]> {
         SmallVec::from_elem(false, self.slots.len())
     }
 
@@ -191,7 +190,7 @@ impl Interest {
         if self.slots.len() == 1 {
             return served.iter().for_each(|place| self.make_ready(*place));
         }
-        let mut is_served = self.flags();
+        let mut is_served = self.false_for_each_slot();
         for place in served {
             is_served[*place] = true;
         }
@@ -216,7 +215,7 @@ impl Interest {
             .retain(|place| slots[*place].as_ref().is_some_and(|slot| slot.ready));
         if self.ready.len() > 1 {
             // A slot that was freed and taken again may stand in it twice.
-            let mut seen = self.flags();
+            let mut seen = self.false_for_each_slot();
             self.ready
                 .retain(|place| !std::mem::replace(&mut seen[*place], true));
         }

@@ -37,7 +37,7 @@ pub(crate) trait ByteSource {
     /// Reads some bytes; zero means that the peer sends no more.
     fn poll_read(&self, cx: &mut Context<'_>, into: &mut [u8]) -> Poll<io::Result<usize>>;
 
-    /// The next few bytes, if the source has them in a buffer of their own.
+    /// The next few bytes, if the source has them in a buffer of their own, which they fill by half at least.
     fn poll_received(&self, _: &mut Context<'_>) -> Poll<io::Result<Option<Vec<u8>>>> {
         Poll::Ready(Ok(None))
     }

@@ -36,7 +36,7 @@ pub(crate) use self::behind::WriteBehind;
 pub(crate) use self::compact::{CleanSource, Doomed};
 pub(crate) use self::epochs::Epochs;
 pub use self::observer::LogObserver;
-use self::observer::Producers;
+use self::observer::Observation;
 pub(crate) use self::record::{PartitionRecord, SegmentRecord};
 pub(crate) use self::seed::{SeedLog, SeedRun};
 pub(crate) use self::tail::Tail;
@@ -98,7 +98,7 @@ struct Inner {
     /// A caller has opened it, not only recovery.
     opened: Cell<bool>,
     state: RefCell<Contents>,
-    producers: RefCell<Producers>,
+    observation: RefCell<Observation>,
     aborted: RefCell<Aborted>,
     /// How often aborted transactions were forgotten because their records went.
     aborted_trims: Cell<u64>,
@@ -164,7 +164,7 @@ impl Log {
                 dropped: Cell::new(false),
                 opened: Cell::new(false),
                 state: RefCell::new(state),
-                producers: RefCell::new(Producers::Recovered(Box::new(found.producers))),
+                observation: RefCell::new(Observation::NotYet(Box::new(found.producers))),
                 aborted: RefCell::new(found.aborted),
                 aborted_trims: Cell::new(0),
                 damage: RefCell::new(found.damage.map(Box::new)),
@@ -439,16 +439,10 @@ impl Log {
 mod tests {
     use super::*;
 
+    /// Every partition pays for these: see `tailwater-perf parts memory` before raising the bound.
     #[test]
-    fn an_idle_log_takes_far_less_than_four_kilobytes() {
-        // With one segment, one epoch, and its places in the shard's maps.
-        let log = size_of::<Inner>() + 2 * size_of::<usize>();
-        let segment = 4 * size_of::<Segment>();
-        let maps = 4 * size_of::<(TopicPartition, Log)>();
-        assert!(
-            log + segment + maps < 2048,
-            "{} bytes",
-            log + segment + maps
-        );
+    fn a_log_with_one_segment_and_one_run_takes_little_memory() {
+        let bytes = size_of::<Inner>() + size_of::<Segment>() + size_of::<Run>();
+        assert!(bytes <= 640, "{bytes} bytes");
     }
 }

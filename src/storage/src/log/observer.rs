@@ -24,32 +24,39 @@ pub trait LogObserver {
     fn stable_end(&self) -> i64;
 }
 
-/// Who knows the producers of a log.
-pub(super) enum Producers {
-    /// The log itself, as the start found them, until it has an observer.
-    Recovered(Box<RecoveredProducers>),
-    Observed(Rc<dyn LogObserver>),
+/// Whether a log has its observer.
+pub(super) enum Observation {
+    /// Until then the log keeps the producers that the start found.
+    NotYet(Box<RecoveredProducers>),
+    By(Rc<dyn LogObserver>),
 }
 
 impl Log {
     /// The producer state that the start found. Replay it, then call [`Log::set_observer`].
     #[must_use]
     pub fn recovered_producers(&self) -> RecoveredProducers {
-        match &*self.inner.producers.borrow() {
-            Producers::Recovered(found) => RecoveredProducers::clone(found),
-            Producers::Observed(_) => RecoveredProducers::default(),
+        match &*self.inner.observation.borrow() {
+            Observation::NotYet(found) => RecoveredProducers::clone(found),
+            Observation::By(_) => RecoveredProducers::default(),
         }
     }
 
-    /// The log forgets the producers that the start found: the observer knows them now.
+    /// From now on the log tells and asks `observer`, and forgets the producers that the start found.
     pub fn set_observer(&self, observer: Rc<dyn LogObserver>) {
-        self.inner.producers.replace(Producers::Observed(observer));
+        self.inner.observation.replace(Observation::By(observer));
+    }
+
+    /// A truncation has made the producers that the start found untrue.
+    pub(super) fn forget_recovered_producers(&self) {
+        if let Observation::NotYet(found) = &mut *self.inner.observation.borrow_mut() {
+            **found = RecoveredProducers::default();
+        }
     }
 
     /// Whether nobody has yet taken the producer state that the start found.
     pub(crate) fn has_unread_producers(&self) -> bool {
-        let producers = self.inner.producers.borrow();
-        matches!(&*producers, Producers::Recovered(found) if !found.batches.is_empty())
+        let observation = self.inner.observation.borrow();
+        matches!(&*observation, Observation::NotYet(found) if !found.batches.is_empty())
     }
 
     /// The producer state as of the appended end.
@@ -78,9 +85,9 @@ impl Log {
 
 impl Inner {
     pub(super) fn observer(&self) -> Option<Rc<dyn LogObserver>> {
-        match &*self.producers.borrow() {
-            Producers::Recovered(_) => None,
-            Producers::Observed(observer) => Some(Rc::clone(observer)),
+        match &*self.observation.borrow() {
+            Observation::NotYet(_) => None,
+            Observation::By(observer) => Some(Rc::clone(observer)),
         }
     }
 }

@@ -7,13 +7,13 @@
 use bytes::Bytes;
 use tailwater_shards::planted::{self, Planted};
 
-use crate::deque::ChunkedDeque;
+use crate::deque::PagedDeque;
 use crate::wal::gather::Span;
 use crate::wal::tenant::{Run, WalPosition};
 
 #[derive(Debug, Default)]
 pub(crate) struct Tail {
-    runs: ChunkedDeque<Run>,
+    runs: PagedDeque<Run>,
 }
 
 impl Tail {
@@ -171,6 +171,7 @@ impl Tail {
     }
 
     pub(crate) fn check_invariants(&self) {
+        self.runs.check_invariants();
         let mut before: Option<&Run> = None;
         for run in self.runs.iter() {
             assert!(run.span.base < run.span.end && run.len > 0);

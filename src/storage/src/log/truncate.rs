@@ -10,9 +10,7 @@ use tailwater_shards::planted::{self, Planted};
 use tailwater_shards::{fatal, spawn};
 
 use super::compact::source;
-use super::{
-    AbortedTransaction, CleanSource, Doomed, Epochs, Log, Producers, RecoveredProducers, Tail,
-};
+use super::{AbortedTransaction, CleanSource, Doomed, Epochs, Log, Tail};
 use crate::background::pause;
 use crate::checkpoint::take::checkpoint;
 use crate::compaction::{self, Halt};
@@ -288,9 +286,7 @@ impl Log {
         for cell in [&inner.cleaned_upto, &inner.gaps_upto] {
             cell.set(cell.get().min(end));
         }
-        if let Producers::Recovered(found) = &mut *inner.producers.borrow_mut() {
-            **found = RecoveredProducers::default();
-        }
+        self.forget_recovered_producers();
         inner.timeline.set(self.timeline().next());
         self.mark_changed();
         doomed

@@ -20,7 +20,7 @@ use tailwater_shards::{BLOCK_BYTES, Pack, footprint};
 use super::commit::{Built, Plan};
 use super::format::{ENTRY_HEADER_BYTES, EntryHeader};
 use super::tenant::{Run, Tenant};
-use crate::deque::ChunkedDeque;
+use crate::deque::PagedDeque;
 
 /// What small commits are copied to, unless that were too large a part of the cache.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -28,7 +28,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// A chunk is at most this part of the cache, as a divisor; in whole blocks.
 const CHUNK_DIVISOR: usize = 12;
 
-/// What is remembered of a commit and of each of its runs, in queues that may be half empty.
+/// What is remembered of a commit and of each of its runs, in queues that are half empty if short.
 const COMMIT_COST: usize = 2 * size_of::<CachedCommit>() + 128;
 const RUN_COST: usize = 2 * size_of::<Run>() + size_of::<(Rc<dyn Tenant>, i64)>();
 
@@ -111,7 +111,7 @@ impl CachedCommit {
 }
 
 pub(crate) struct TailCache {
-    commits: ChunkedDeque<CachedCommit>,
+    commits: PagedDeque<CachedCommit>,
     /// What they take beside chunks.
     bytes: usize,
     /// Of all chunks.
@@ -129,7 +129,7 @@ impl TailCache {
     pub(crate) fn new(bytes_max: usize) -> Self {
         let chunk = CHUNK_BYTES.min(bytes_max / CHUNK_DIVISOR / BLOCK_BYTES * BLOCK_BYTES);
         Self {
-            commits: ChunkedDeque::default(),
+            commits: PagedDeque::default(),
             bytes: 0,
             chunk_bytes: Rc::default(),
             pack: (chunk > 0).then(|| Pack::new(chunk)),
@@ -204,7 +204,7 @@ impl TailCache {
     }
 
     pub(crate) fn clear(&mut self) {
-        self.commits = ChunkedDeque::default();
+        self.commits = PagedDeque::default();
         self.bytes = 0;
         self.open = None;
     }
