@@ -113,7 +113,7 @@ pub(crate) async fn read(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
             tracing::warn!(path = %path.display(), "this is no staging ring of ours");
             return Err(io::ErrorKind::NotFound.into());
         }
-        let mut bytes = Vec::new();
+        let mut bytes = Vec::with_capacity(found.len() as usize);
         file.take(bytes_max).read_to_end(&mut bytes)?;
         Ok(bytes)
     })

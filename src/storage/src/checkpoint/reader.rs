@@ -1,7 +1,7 @@
 //! Reads the checkpoints that a start finds.
 #![deny(clippy::indexing_slicing)]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -13,10 +13,10 @@ use super::writer::{directory, file_name, number};
 use crate::error::StorageError;
 use crate::fields::Reader;
 use crate::file_header::{FileHeader, HeaderProblem, Kind};
-use crate::ids::Generation;
+use crate::ids::{Generation, TopicPartition};
 use crate::patience::read_whole;
 
-/// The groups of one file that counts, oldest first; the first names every partition.
+/// The groups of one file that counts, oldest first.
 #[derive(Debug)]
 pub(crate) struct Slot {
     pub(crate) counter: u64,
@@ -43,6 +43,16 @@ impl Slot {
     /// The number of the last group that is whole.
     pub(crate) fn number(&self) -> u64 {
         number(self.counter, self.groups.len() as u64)
+    }
+
+    /// Drops the records of partitions that a later group has `named`, and adds its own to those.
+    fn drop_superseded(&mut self, named: &mut BTreeSet<TopicPartition>) {
+        for group in self.groups.iter_mut().rev() {
+            let records = &mut group.partitions;
+            records.retain(|record| !named.contains(&record.tp));
+            records.shrink_to_fit();
+            named.extend(records.iter().map(|record| record.tp));
+        }
     }
 }
 
@@ -80,14 +90,16 @@ pub(crate) async fn list(
     Ok(found)
 }
 
-/// Reads the file that counts of each generation and shard, oldest generation first.
+/// Reads the file that counts of each generation and shard, oldest generation first. Only the last group that names
+/// a partition keeps its record: starts that end early each leave a checkpoint of all partitions.
 pub(crate) async fn read_all(
     data_dir: &Path,
     cluster_id: Uuid,
 ) -> Result<(Vec<Slot>, Vec<Doubtful>), StorageError> {
     let mut slots = Vec::new();
     let mut doubtful = Vec::new();
-    for ((generation, shard), paths) in list(data_dir).await? {
+    let mut named = BTreeSet::new();
+    for ((generation, shard), paths) in list(data_dir).await?.into_iter().rev() {
         let mut best: Option<Slot> = None;
         let mut invalid = Vec::new();
         for path in paths {
@@ -122,8 +134,13 @@ pub(crate) async fn read_all(
                     position,
                 }),
         );
-        slots.extend(best);
+        if let Some(mut slot) = best {
+            slot.drop_superseded(&mut named);
+            slots.push(slot);
+        }
     }
+    slots.reverse();
+    doubtful.sort_by_key(|one| (one.generation, one.shard));
     Ok((slots, doubtful))
 }
 

@@ -231,12 +231,14 @@ impl PartitionRecord {
         let log_start = r.i64()?;
         let tail_offset = r.i64()?;
         let end = r.i64()?;
-        let mut segments = Vec::new();
-        for _ in 0..r.count(41)? {
+        let count = r.count(41)?;
+        let mut segments = Vec::with_capacity(count);
+        for _ in 0..count {
             segments.push(SegmentRecord::decode(r)?);
         }
-        let mut epochs = Vec::new();
-        for _ in 0..r.count(12)? {
+        let count = r.count(12)?;
+        let mut epochs = Vec::with_capacity(count);
+        for _ in 0..count {
             epochs.push((r.i32()?, r.i64()?));
         }
         let mut producers = decode_producers(r)?;

@@ -315,8 +315,8 @@ fn assemble(
     report: &mut RecoveryReport,
 ) -> Vec<(TopicPartition, SeedLog)> {
     let now_ms = wall_clock_ms();
-    let mut logs = Vec::new();
     let mut partitions = std::mem::take(&mut replay.partitions);
+    let mut logs = Vec::with_capacity(partitions.len());
     if planted::is(Planted::DeletedTopicReplayed) {
         give_to_successors(&mut partitions, topics);
     }
