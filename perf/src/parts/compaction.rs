@@ -24,6 +24,8 @@ const BESIDE: &str = "beside";
 const BESIDE_BYTES: usize = 1024;
 /// A log is looked at every 15 s.
 const BEGIN_MAX: Duration = Duration::from_secs(60);
+/// A broker that has read so much has begun. Less may be the file system's, or the staging ring's pages.
+const BEGUN_READ_BYTES: u64 = 8 << 20;
 const END_MAX: Duration = Duration::from_secs(300);
 /// The files are looked at so often, by the clock of the requests.
 const LOOK: Duration = Duration::from_millis(20);
@@ -117,7 +119,7 @@ fn watch(plan: &PartsPlan, target: &mut Target) -> ([Times; 3], String) {
     let read = || machine::disk_read_bytes(id);
     let mut phases = [Times::default(), Times::default(), Times::default()];
     let (start, mut phase, mut looked) = (Instant::now(), 0, Instant::now());
-    // Beside it the broker only writes: whatever it reads is the compaction's.
+    // Beside it the broker only writes: nearly all that it reads is the compaction's.
     let (mut changed, mut began, mut last) = (start, start, (0, read()));
     let (mut cpu, mut took, mut rss_kib) = (0, Duration::ZERO, 0);
     loop {
@@ -132,7 +134,7 @@ fn watch(plan: &PartsPlan, target: &mut Target) -> ([Times; 3], String) {
         let now = (segments(&data).0, read());
         let rss = machine::resident_kib(id);
         match phase {
-            0 if now != last => {
+            0 if now.0 != last.0 || now.1 > last.1 + BEGUN_READ_BYTES => {
                 (phase, began, changed, cpu) = (1, looked, looked, target.cpu_ns());
                 last = now;
             }
