@@ -35,36 +35,39 @@ impl Draft {
     /// What members have already and may keep. Should two have a partition, the first keeps it.
     fn keeping(members: &[Subscriber<'_>], topics: &BTreeMap<Uuid, i32>) -> Draft {
         let mut subscribers: BTreeMap<Uuid, Vec<usize>> = BTreeMap::new();
-        let mut free = BTreeSet::new();
         for (index, member) in members.iter().enumerate() {
-            for topic in member.topics {
-                let Some(&partitions) = topics.get(topic) else {
-                    continue;
-                };
-                let of_topic = subscribers.entry(*topic).or_insert_with(|| {
-                    free.extend((0..partitions).map(|partition| (*topic, partition)));
-                    Vec::new()
-                });
-                of_topic.push(index);
+            for topic in member.topics.iter().filter(|id| topics.contains_key(id)) {
+                subscribers.entry(*topic).or_default().push(index);
             }
         }
+        // Flags, not a set: every join comes here, and nearly every partition is kept.
+        let all_free = |topic: &Uuid| (*topic, (0..topics[topic]).map(|_| true).collect());
+        let mut is_free: BTreeMap<Uuid, Vec<bool>> = subscribers.keys().map(all_free).collect();
         let mut targets = vec![Partitions::new(); members.len()];
         let mut loads = vec![0; members.len()];
         for (index, member) in members.iter().enumerate() {
             for (topic, partitions) in member.target {
-                if !member.topics.contains(topic) {
+                let is_subscribed = member.topics.contains(topic);
+                let Some(is_free) = is_free.get_mut(topic).filter(|_| is_subscribed) else {
                     continue;
-                }
-                let kept: BTreeSet<i32> = partitions
-                    .iter()
-                    .copied()
-                    .filter(|&partition| free.remove(&(*topic, partition)))
-                    .collect();
+                };
+                let mut kept = partitions.clone();
+                kept.retain(|&partition| {
+                    let flag = usize::try_from(partition)
+                        .ok()
+                        .and_then(|at| is_free.get_mut(at));
+                    flag.is_some_and(std::mem::take)
+                });
                 if !kept.is_empty() {
                     loads[index] += kept.len();
                     targets[index].insert(*topic, kept);
                 }
             }
+        }
+        let mut free = BTreeSet::new();
+        for (topic, flags) in is_free {
+            let left = (0..).zip(flags).filter(|(_, is_free)| *is_free);
+            free.extend(left.map(|(partition, _)| (topic, partition)));
         }
         Draft {
             targets,
