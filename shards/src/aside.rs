@@ -24,13 +24,18 @@ struct Slot<T> {
     waker: Option<Waker>,
 }
 
-/// Does `work` on another thread, and waits for it; a simulated shard does it itself. A panic of it goes on here.
+/// Runs `work` on a worker thread and returns its result. A panic in `work` resumes in the caller. In a
+/// simulation, `work` runs in a task named `worker thread`.
 pub async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    done_by(work, |job| {
-        let sent = workers().send(job);
-        sent.unwrap_or_else(|_| unreachable!("the threads never end"));
-    })
-    .await
+    static POOL: OnceLock<Sender<Job>> = OnceLock::new();
+    done_by(work, |job| submit(&POOL, "aside", job)).await
+}
+
+/// Like [`aside`], for work that a client can make last for seconds, such as decompressing a record batch. It has
+/// its own threads, so that it never delays TLS handshakes or authentication.
+pub async fn offload<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    static POOL: OnceLock<Sender<Job>> = OnceLock::new();
+    done_by(work, |job| submit(&POOL, "offload", job)).await
 }
 
 /// As [`aside`], for what waits itself, for a network or a disk: on a thread of its own, so that nobody else waits
@@ -49,7 +54,8 @@ async fn done_by<T: Send + 'static>(
 ) -> T {
     let is_simulated = matches!(context::current().engine, EngineHandle::Sim(_));
     if is_simulated {
-        return work();
+        let task = crate::spawn("worker thread", async move { work() });
+        return task.await.unwrap_or_else(|panicked| panic!("{panicked}"));
     }
     let slot = Arc::new(Mutex::new(Slot {
         done: None,
@@ -81,10 +87,9 @@ async fn done_by<T: Send + 'static>(
     done.await.unwrap_or_else(|panic| resume_unwind(panic))
 }
 
-/// The threads' line, made for the first who asks.
-fn workers() -> &'static Sender<Job> {
-    static WORKERS: OnceLock<Sender<Job>> = OnceLock::new();
-    WORKERS.get_or_init(|| {
+/// Queues `job` in `pool`, whose threads start on first use.
+fn submit(pool: &OnceLock<Sender<Job>>, name: &str, job: Job) {
+    let sender = pool.get_or_init(|| {
         let (sender, jobs) = channel();
         let jobs: Arc<Mutex<Receiver<Job>>> = Arc::new(Mutex::new(jobs));
         let threads =
@@ -102,10 +107,12 @@ fn workers() -> &'static Sender<Job> {
                 }
             };
             let spawned = thread::Builder::new()
-                .name(format!("aside-{index}"))
+                .name(format!("{name}-{index}"))
                 .spawn(work);
             spawned.expect("the system has room for a thread");
         }
         sender
-    })
+    });
+    let sent = sender.send(job);
+    sent.unwrap_or_else(|_| unreachable!("the threads never end"));
 }

@@ -111,6 +111,8 @@ counters! {
     AuditDropped => "audit_dropped",
     /// A connection was closed: it sent what is no request, or one that is too large.
     ClosedBadRequest => "closed_bad_request",
+    /// A response exceeded the memory limit for one response: it was cut short, or its connection was closed.
+    ResponsesTooLarge => "responses_too_large",
     /// A request for what another shard owns went there: a client's, for records, offsets or
     /// groups. Metadata and what only follows from such a request are not counted.
     MeshRequests => "mesh_requests",

@@ -43,10 +43,11 @@ pub mod sync;
 mod task;
 mod time;
 mod work;
+mod yielding;
 
 pub use acknowledgements::{Acknowledged, Acknowledgements, record_acknowledgement};
 pub use allocator::Recycling;
-pub use aside::{apart, aside};
+pub use aside::{apart, aside, offload};
 pub use boot::{BootError, Engine, Poll, Release, RunConfig, Running, ShardPanicked, run};
 pub use buf::{BLOCK_BYTES, DmaBuf, Pack, Packed, SharedBuf, Spares, allocation_of, footprint};
 pub use context::{ShardId, in_shard, shard, shard_count};
@@ -79,3 +80,4 @@ pub use time::{
     wall_clock_ms,
 };
 pub use work::Work;
+pub use yielding::{YieldBudget, YieldingIterator};

@@ -180,6 +180,11 @@ impl Simulation {
         self.on_step = Some(Box::new(check));
     }
 
+    /// Makes exactly one step: polls one task or fires one event. Returns false if nothing is left to do.
+    pub fn step_once(&mut self) -> bool {
+        self.step(u64::MAX)
+    }
+
     /// From now on a panic in a process's task is only counted. Otherwise it surfaces.
     pub fn expect_panics(&mut self) {
         self.panics_expected = true;

@@ -272,6 +272,10 @@ async fn healthz(State(watched): State<Arc<Watched>>) -> Response {
 async fn readyz(State(watched): State<Arc<Watched>>) -> Response {
     match watched.readiness() {
         Readiness::Ready => "ready\n".into_response(),
+        Readiness::Stalled(shard) => {
+            let message = format!("shard {} is stalled\n", shard.0);
+            (StatusCode::SERVICE_UNAVAILABLE, message).into_response()
+        }
         Readiness::Starting => (StatusCode::SERVICE_UNAVAILABLE, "starting\n").into_response(),
         Readiness::Stopping => (StatusCode::SERVICE_UNAVAILABLE, "stopping\n").into_response(),
     }

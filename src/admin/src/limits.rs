@@ -47,3 +47,7 @@ pub(crate) const METRICS_AGE_MAX: Duration = Duration::from_secs(1);
 /// A shard that has polled nothing in this many looks, one each [`WORK_INTERVAL`], stands still: each
 /// has something to do every second.
 pub(crate) const LOOKS_STILL_MAX: u32 = 10;
+
+/// Consecutive samples in which a shard must have run no task before the broker reports that it is not ready. One is
+/// not enough: an idle shard wakes once a second, which can fall just outside a sampling interval.
+pub(crate) const STALLED_SAMPLES_NOT_READY: u32 = 2;

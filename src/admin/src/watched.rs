@@ -13,7 +13,7 @@ use crate::budget::Budget;
 #[cfg(feature = "console")]
 use crate::cluster::Cluster;
 use crate::history::History;
-use crate::limits::{LOOKS_STILL_MAX, METRICS_AGE_MAX};
+use crate::limits::{LOOKS_STILL_MAX, METRICS_AGE_MAX, STALLED_SAMPLES_NOT_READY};
 use crate::metrics;
 
 /// Shared by the listener's thread and those who tell it.
@@ -64,6 +64,8 @@ pub(crate) struct Serving {
 pub(crate) enum Readiness {
     Starting,
     Ready,
+    /// This shard has not run a task for a few seconds.
+    Stalled(ShardId),
     Stopping,
 }
 
@@ -124,13 +126,15 @@ impl Watched {
 
     /// A shard that has stood still for seconds, if there is one.
     pub(crate) fn still(&self) -> Option<ShardId> {
+        self.stalled_for(LOOKS_STILL_MAX)
+    }
+
+    /// Returns a shard that has run no task in the last `samples` sampling intervals.
+    fn stalled_for(&self, samples: u32) -> Option<ShardId> {
         let serving = self.serving.get()?;
-        let looks = serving.looks_still.iter();
-        let mut still = serving
-            .shards()
-            .zip(looks)
-            .filter(|(_, looks)| looks.load(Ordering::Relaxed) >= LOOKS_STILL_MAX);
-        still.next().map(|(shard, _)| shard)
+        let mut shards = serving.shards().zip(&serving.looks_still);
+        let stalled = shards.find(|(_, idle)| idle.load(Ordering::Relaxed) >= samples);
+        stalled.map(|(shard, _)| shard)
     }
 
     pub(crate) fn serves(&self, figures: Figures) {
@@ -156,7 +160,9 @@ impl Watched {
         match (self.stops.load(Ordering::Acquire), self.serving.get()) {
             (true, _) => Readiness::Stopping,
             (false, None) => Readiness::Starting,
-            (false, Some(_)) => Readiness::Ready,
+            (false, Some(_)) => self
+                .stalled_for(STALLED_SAMPLES_NOT_READY)
+                .map_or(Readiness::Ready, Readiness::Stalled),
         }
     }
 
@@ -269,6 +275,16 @@ mod tests {
         watched.stops();
         let stopping = watched.metrics(now + METRICS_AGE_MAX);
         assert!(stopping.windows(17).any(|it| it == b"tailwater_ready 0"));
+    }
+
+    #[test]
+    fn stalled_shard_is_not_ready() {
+        let watched = watched();
+        let mut sampler = WorkSampler::default();
+        (0..STALLED_SAMPLES_NOT_READY).for_each(|_| sampler.look(&watched));
+        assert_eq!(watched.readiness(), Readiness::Ready);
+        sampler.look(&watched);
+        assert_eq!(watched.readiness(), Readiness::Stalled(ShardId(0)));
     }
 
     #[test]

@@ -8,8 +8,9 @@ use crate::config::{
 };
 use crate::coordinator::{INTERNAL_TOPICS, internal_topic};
 use crate::metadata::{
-    Controller, CreatePartitions, CreateTopic, CreateTopicOutcome, DeletedTopic, TopicKey,
-    broker_scope, check_topic_name, fresh_topic_id, unexpected_broker_id, unknown_resource,
+    Controller, CreatePartitions, CreateTopic, CreateTopicOutcome, CreatedTopic, DeletedTopic,
+    TopicKey, broker_scope, check_topic_name, fresh_topic_id, unexpected_broker_id,
+    unknown_resource,
 };
 use crate::reach::Reach;
 use crate::shadow;
@@ -17,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
-use tailwater_shards::timeout;
+use tailwater_shards::{YieldBudget, YieldingIterator, timeout};
 
 impl Broker {
     /// Whether anybody has a quota.
@@ -49,10 +50,17 @@ pub(crate) async fn create_topics(
     validate_only: bool,
     wait_max: Duration,
 ) -> Vec<CreateTopicOutcome> {
-    let names: BTreeSet<String> = topics.iter().map(|topic| topic.name.clone()).collect();
-    let decide =
-        move |it: &mut Controller| it.create_topics(&topics, validate_only, &mut fresh_topic_id);
-    let outcomes = within(wait_max, broker.control(decide)).await;
+    let names = topics.iter().map(|topic| topic.name.clone());
+    let names: BTreeSet<String> = names.collect_yielding().await;
+    let ids = topics.iter().map(|_| fresh_topic_id());
+    let mut ids: Vec<_> = ids.collect_yielding().await;
+    let nested = |topic: &CreateTopic| topic.configs.len() + topic.assignments.len();
+    let items = topics.len() + topics.iter().map(nested).sum::<usize>();
+    let decide = move |it: &mut Controller| {
+        let mut fresh_id = || ids.pop().expect("there is an id for each topic");
+        it.create_topics(&topics, validate_only, &mut fresh_id)
+    };
+    let outcomes = within(wait_max, broker.control_batch(items, decide)).await;
     outcomes.unwrap_or_else(|error| all_failed(names, error))
 }
 
@@ -70,15 +78,14 @@ impl Broker {
         let enabled = broker.settings().auto_create_topics;
         let mut refused = BTreeMap::new();
         let mut topics = Vec::new();
+        let (mut seen, mut work) = (BTreeSet::new(), YieldBudget::default());
         for name in &names {
+            work.spend(1).await;
             if let Err(error) = check_topic_name(name) {
                 refused.insert(name.to_string(), error);
             } else if !enabled {
                 refused.insert(name.to_string(), BrokerError::UnknownTopicOrPartition);
-            } else if !topics
-                .iter()
-                .any(|topic: &CreateTopic| *topic.name == **name)
-            {
+            } else if seen.insert(name) {
                 let own = INTERNAL_TOPICS.iter().find(|own| *own.name == **name);
                 topics.push(match own {
                     Some(own) => internal_topic(own, &broker.settings()),
@@ -95,6 +102,7 @@ impl Broker {
         if !topics.is_empty() {
             for (name, outcome) in create_topics(broker, topics, false, AUTO_CREATE_WAIT_MAX).await
             {
+                work.spend(1).await;
                 match outcome {
                     // Another client may have asked at the same time.
                     Ok(_) | Err(BrokerError::TopicAlreadyExists(_)) => {}
@@ -108,7 +116,7 @@ impl Broker {
             let refusal = refused.get(&*name).cloned();
             (name, refusal.map_or(Ok(()), Err))
         };
-        names.into_iter().map(outcome).collect()
+        names.into_iter().map(outcome).collect_yielding().await
     }
 
     /// Deletes topics: durable, and every owner has stopped, when it answers. A name or id that
@@ -119,9 +127,10 @@ impl Broker {
         wait_max: Duration,
     ) -> Vec<DeletedTopic> {
         let broker = &self.inner;
-        let asked: BTreeSet<TopicKey> = keys.iter().cloned().collect();
+        let asked: BTreeSet<TopicKey> = keys.iter().cloned().collect_yielding().await;
+        let items = keys.len();
         let decide = move |it: &mut Controller| it.delete_topics(&keys);
-        let outcomes = within(wait_max, broker.control(decide)).await;
+        let outcomes = within(wait_max, broker.control_batch(items, decide)).await;
         outcomes.unwrap_or_else(|error| {
             let failed = |key| DeletedTopic::as_asked(key, Err(error.clone()));
             asked.into_iter().map(failed).collect()
@@ -136,10 +145,22 @@ impl Broker {
         wait_max: Duration,
     ) -> Vec<(String, Result<(), BrokerError>)> {
         let broker = &self.inner;
-        let names: BTreeSet<String> = topics.iter().map(|topic| topic.name.clone()).collect();
+        let names = topics.iter().map(|topic| topic.name.clone());
+        let names: BTreeSet<String> = names.collect_yielding().await;
+        let items = topics.len();
         let decide = move |it: &mut Controller| it.create_partitions(&topics, validate_only);
-        let outcomes = within(wait_max, broker.control(decide)).await;
+        let outcomes = within(wait_max, broker.control_batch(items, decide)).await;
         outcomes.unwrap_or_else(|error| all_failed(names, error))
+    }
+
+    /// Returns all configuration entries of a topic that was just created or validated.
+    pub fn created_topic_configs(&self, topic: &CreatedTopic) -> Vec<ConfigEntry> {
+        let listing = Listing {
+            names: None,
+            synonyms: false,
+            documentation: false,
+        };
+        topic_entries(&self.inner.settings(), &topic.overrides, listing)
     }
 
     /// Lists configurations; one outcome for each query, in order.
@@ -152,7 +173,7 @@ impl Broker {
         let (broker, reach) = (&self.inner, self.reach);
         let describe = |query: ConfigQuery| {
             let listing = Listing {
-                names: query.names.as_deref(),
+                names: query.names.as_ref(),
                 synonyms,
                 documentation,
             };
@@ -170,15 +191,19 @@ pub(crate) async fn alter_configs(
 ) -> Vec<ConfigOutcome> {
     let image = broker.image();
     let (mut outcomes, mut others) = (Vec::new(), Vec::new());
+    let (mut items, mut work) = (0, YieldBudget::default());
     for change in changes {
+        items += 1 + change.alteration.values().len();
+        work.spend(1).await;
         match shadow::to_promote(&image, &change) {
             Some(_) if validate_only => outcomes.push((change.resource, Ok(()))),
             Some(id) => outcomes.push((change.resource, shadow::promote(broker, id).await)),
             None => others.push(change),
         }
     }
-    let resources = others.iter().map(|one| one.resource.clone()).collect();
-    let altered = broker.control(move |it| it.alter_configs(&others, validate_only));
+    let resources = others.iter().map(|one| one.resource.clone());
+    let resources = resources.collect_yielding().await;
+    let altered = broker.control_batch(items, move |it| it.alter_configs(&others, validate_only));
     let altered = altered.await;
     outcomes.extend(altered.unwrap_or_else(|error| all_failed(resources, error)));
     outcomes

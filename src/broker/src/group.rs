@@ -9,9 +9,10 @@ use tailwater_group::{
 };
 use tailwater_shards::planted::{self, Planted};
 
+use crate::ResponseBudget;
 use crate::broker::{Broker, Inner};
 use crate::coordinator::{
-    Answered, Ask, Coordinators, Hosted, InternalTopic, ask, ask_all, ask_parked,
+    Answered, Ask, Coordinators, Hosted, InternalTopic, ask, ask_all, ask_one, ask_parked,
 };
 use crate::messages::{ShardReply, ShardRequest};
 use crate::metadata::OFFSETS_TOPIC;
@@ -82,17 +83,21 @@ impl Hosted for Groups {
 }
 
 impl Broker {
-    /// Asks the coordinators of groups, whichever shards have them; an answer for each, in order.
-    pub async fn ask_groups(&self, asks: Vec<(Arc<str>, Request)>) -> Vec<GroupAnswer> {
-        let answers = ask::<Groups>(&self.inner, self.reach, asks).await;
-        let told = |answer: Result<Reply, Trouble>| answer.map_err(Trouble::into);
-        answers.into_iter().map(told).collect()
+    /// Sends each request to the coordinator of its group and returns the replies in order. Replies that do not
+    /// fit in `budget` are replaced by [`GroupError::ResponseTooLarge`].
+    pub async fn ask_groups(
+        &self,
+        asks: impl IntoIterator<Item = (Arc<str>, Request)>,
+        budget: &ResponseBudget,
+    ) -> Vec<GroupAnswer> {
+        let answers = ask::<Groups>(&self.inner, self.reach, asks.into_iter(), budget).await;
+        let convert = |answer: Result<Reply, Trouble>| answer.map_err(Trouble::into);
+        answers.into_iter().map(convert).collect()
     }
 
-    /// Asks the coordinator of one group what is answered as soon as it is durable.
+    /// Sends a request to the coordinator of one group and returns its reply as soon as that is durable.
     pub async fn ask_group(&self, group: Arc<str>, request: Request) -> GroupAnswer {
-        let mut answers = self.ask_groups(vec![(group, request)]).await;
-        answers.pop().expect("each ask has an answer")
+        Ok(ask_one::<Groups>(&self.inner, self.reach, &group, request).await?)
     }
 
     /// Asks the coordinator of a group what may wait for other members: a join or a sync.

@@ -28,6 +28,7 @@ pub mod produce;
 mod producer_ids;
 mod producer_state;
 mod reach;
+mod response_budget;
 mod serve;
 mod shadow;
 mod take_over;
@@ -42,7 +43,7 @@ pub use error::{BrokerError, code_of};
 pub use messages::{ShardReply, ShardRequest};
 pub use nodes::{Nodes, SHARD_IDS, ShardConfigs};
 pub use partition::{Back, HighWatermark, LastStableOffset, PartitionFigures};
-
+pub use response_budget::ResponseBudget;
 pub use shadow::Replica;
 
 /// A list that nearly always has one item, which then needs no allocation.

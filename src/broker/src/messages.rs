@@ -1,6 +1,5 @@
 //! What brokers of different shards ask each other: one message a request and owner.
 
-use crate::BrokerError;
 use crate::coordinator::{Answered, Ask};
 use crate::fetch::{FetchOutcome, FetchRequest, ReadOutcome, ReadRequest};
 use crate::metadata::{ControllerReply, ControllerRequest, Handover, Publication};
@@ -8,6 +7,7 @@ use crate::offsets::{EpochEnd, EpochQuery, Isolation, OffsetFound, OffsetQuery};
 use crate::produce::Share;
 use crate::producer_state::ActiveProducer;
 use crate::transaction::Ending;
+use crate::{BrokerError, ResponseBudget};
 use std::sync::Arc;
 use std::time::Duration;
 use tailwater_group::Coordinator as Groups;
@@ -42,7 +42,7 @@ pub enum ShardRequest {
     /// End a transaction in partitions.
     EndTransaction(Box<Ending>),
     /// The producers of partitions.
-    Producers(Vec<TopicPartition>),
+    Producers(Vec<TopicPartition>, ResponseBudget),
     /// Make the partitions of a shadow that is being promoted ready for producers.
     HandOver(Uuid),
     /// Of shard 0 only: decide over metadata.
@@ -63,7 +63,7 @@ impl ShardRequest {
             | Self::EpochEnds(_)
             | Self::DeleteRecords(_)
             | Self::LogSizes(_)
-            | Self::Producers(_) => true,
+            | Self::Producers(..) => true,
             Self::Groups(ask) => ask.is_of_client(),
             Self::Transactions(ask) => ask.is_of_client(),
             Self::EndTransaction(_)

@@ -50,7 +50,7 @@ pub(crate) async fn fresh_producer_id(broker: &Rc<Inner>) -> Result<i64, BrokerE
             continue;
         }
         let first = broker
-            .control_now(|controller| controller.grant_producer_ids())
+            .control_now(1, |controller| controller.grant_producer_ids())
             .await??;
         ids.next.set(first);
         ids.end.set(first + PRODUCER_ID_BLOCK);

@@ -5,7 +5,7 @@ use crate::broker::Inner;
 use crate::messages::{ShardReply, ShardRequest};
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
-use tailwater_shards::{Counter, MeshClosed, PendingReply, ShardId, count};
+use tailwater_shards::{Counter, MeshClosed, PendingReply, ShardId, YieldBudget, count};
 use tailwater_storage::TopicPartition;
 
 /// How far requests reach.
@@ -61,7 +61,9 @@ pub(crate) async fn ask_owners<Q, A, E: Clone>(
 ) -> Vec<Result<A, E>> {
     let mut answers = Vec::new();
     let mut shares: BTreeMap<ShardId, (Vec<usize>, Vec<Q>)> = BTreeMap::new();
+    let mut work = YieldBudget::default();
     for (place, question) in questions.enumerate() {
+        work.spend(1).await;
         match question {
             Err(error) => answers.push(Some(Err(error))),
             Ok((owner, question)) => {

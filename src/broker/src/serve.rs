@@ -70,9 +70,6 @@ fn answer(broker: &Rc<Inner>, from: ShardId, request: ShardRequest) -> Answer<Sh
             let ended = end_here(broker, *ending);
             Answer::Later(ended.map(ShardReply::TransactionEnded).boxed_local())
         }
-        ShardRequest::Producers(tps) => {
-            Answer::Now(ShardReply::Producers(answer_producers(broker, &tps)))
-        }
         later => answer_later(broker.clone(), later),
     }
 }
@@ -106,6 +103,9 @@ fn answer_later(broker: Rc<Inner>, request: ShardRequest) -> Answer<ShardReply> 
             ShardRequest::DeleteRecords(parts) => {
                 ShardReply::LowWatermarks(answer_delete_records(broker, parts).await)
             }
+            ShardRequest::Producers(tps, budget) => {
+                ShardReply::Producers(answer_producers(&broker, tps, &budget).await)
+            }
             ShardRequest::HandOver(id) => {
                 ShardReply::HandedOver(Box::pin(hand_over(&broker, id)).await)
             }
@@ -123,8 +123,7 @@ fn answer_later(broker: Rc<Inner>, request: ShardRequest) -> Answer<ShardReply> 
             | ShardRequest::LogSizes(_)
             | ShardRequest::Groups(_)
             | ShardRequest::Transactions(_)
-            | ShardRequest::EndTransaction(_)
-            | ShardRequest::Producers(_) => unreachable!("answered at once"),
+            | ShardRequest::EndTransaction(_) => unreachable!("answered at once"),
         }
     };
     Answer::Later(reply.boxed_local())

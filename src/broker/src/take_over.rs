@@ -4,8 +4,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use tailwater_group::Coordinator as Groups;
-use tailwater_shards::wall_clock_ms;
-use tailwater_storage::{TopicPartition, owner};
+use tailwater_shards::{YieldBudget, wall_clock_ms};
+use tailwater_storage::{LogConfig, TopicPartition, owner};
 use tailwater_transaction::Transactions;
 
 use crate::broker::Inner;
@@ -14,9 +14,10 @@ use crate::partition::{Partition, log_config};
 use crate::{BrokerError, coordinator};
 
 impl Inner {
-    /// Takes over new metadata. Until the first await everything is in place, but for the files of
-    /// deleted topics.
+    /// Applies new metadata. The image and everything that depends on it change without an await in between; only
+    /// opening new partitions comes before that, and deleting the files of deleted topics after it.
     pub(crate) async fn take_over(self: &Rc<Self>, publication: Arc<Publication>) {
+        self.open_new_partitions(&publication).await;
         let before = self.image.replace(publication.image.clone());
         let mut dropped = Vec::new();
         for change in &publication.changes {
@@ -55,6 +56,27 @@ impl Inner {
         }
     }
 
+    /// Opens the partitions that `publication` adds, yielding between slices: one request can add thousands.
+    async fn open_new_partitions(&self, publication: &Publication) {
+        let mut work = YieldBudget::default();
+        for change in &publication.changes {
+            let (Change::CreateTopic { id, .. } | Change::SetPartitions { id, .. }) = change else {
+                continue;
+            };
+            let Some(topic) = publication.image.topic_by_id(*id) else {
+                continue;
+            };
+            let config = Rc::new(log_config(topic));
+            for tp in self.own_partitions(topic) {
+                // The caller tries a failed partition again, and logs the error.
+                if self.is_stopping() || self.open_partition(topic, tp, &config).is_err() {
+                    return;
+                }
+                work.spend(1).await;
+            }
+        }
+    }
+
     /// The partitions of a topic that this shard owns.
     pub(crate) fn own_partitions(&self, topic: &Topic) -> impl Iterator<Item = TopicPartition> {
         let (id, shard, shards) = (topic.id, self.shard, self.shards);
@@ -64,22 +86,31 @@ impl Inner {
 
     pub(crate) fn open_partitions(&self, topic: &Arc<Topic>) -> Result<(), BrokerError> {
         let config = Rc::new(log_config(topic));
-        for tp in self.own_partitions(topic) {
-            if self.partitions.borrow().contains(tp) {
-                continue;
-            }
-            // A shadow begins no epoch of its own.
-            let epoch = match topic.followed() {
-                Some(_) => -1,
-                None => self.leader_epoch(topic, tp.partition),
-            };
-            let opened = self.storage.open_log(tp, Rc::clone(&config), epoch);
-            let log = opened.map_err(|error| BrokerError::Storage {
-                detail: error.to_string(),
-            })?;
-            let partition = Partition::open(log, topic.clone(), wall_clock_ms())?;
-            self.partitions.borrow_mut().insert(partition);
+        self.own_partitions(topic)
+            .try_for_each(|tp| self.open_partition(topic, tp, &config))
+    }
+
+    /// Opens a partition unless it is open already.
+    fn open_partition(
+        &self,
+        topic: &Arc<Topic>,
+        tp: TopicPartition,
+        config: &Rc<LogConfig>,
+    ) -> Result<(), BrokerError> {
+        if self.partitions.borrow().contains(tp) {
+            return Ok(());
         }
+        // A shadow begins no epoch of its own.
+        let epoch = match topic.followed() {
+            Some(_) => -1,
+            None => self.leader_epoch(topic, tp.partition),
+        };
+        let opened = self.storage.open_log(tp, Rc::clone(config), epoch);
+        let log = opened.map_err(|error| BrokerError::Storage {
+            detail: error.to_string(),
+        })?;
+        let partition = Partition::open(log, topic.clone(), wall_clock_ms())?;
+        self.partitions.borrow_mut().insert(partition);
         Ok(())
     }
 

@@ -86,6 +86,8 @@ pub enum Trouble {
     NotCoordinator,
     /// What the request would write is larger than the log can take in one piece.
     TooLarge,
+    /// The reply does not fit in the memory limit of the response that it belongs to.
+    ResponseTooLarge,
 }
 
 /// The state of a coordinator: see the crate.
@@ -115,6 +117,9 @@ pub trait Machine: Sized + 'static {
 
     /// Whether a bound of memory is why a reply refuses, all of it or a part.
     fn is_at_limit(reply: &Self::Reply) -> bool;
+
+    /// Estimates the bytes of coordinator state that `reply` and the response made from it hold.
+    fn reply_bytes(reply: &Self::Reply) -> usize;
 
     /// Takes a record of its log, in the order of the log. `transaction` is the producer id of the open
     /// transaction that it belongs to, if any.

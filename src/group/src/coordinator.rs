@@ -53,6 +53,10 @@ impl Machine for Coordinator {
         request.may_write()
     }
 
+    fn reply_bytes(reply: &Reply) -> usize {
+        reply.state_bytes()
+    }
+
     fn is_at_limit(reply: &Reply) -> bool {
         reply.is_at_limit()
     }

@@ -106,6 +106,11 @@ pub enum GroupError {
     /// The same: no offset of a partition that has none is taken.
     #[error("{0}")]
     CommitLimitReached(String),
+    /// The result does not fit in the memory limit for one response.
+    #[error(
+        "The response exceeds the broker's memory limit for one response. Request fewer items."
+    )]
+    ResponseTooLarge,
     /// A transaction may still change the offset.
     #[error("There are unstable offsets that need to be cleared.")]
     UnstableOffsetCommit,
@@ -130,6 +135,7 @@ impl From<Trouble> for GroupError {
             Trouble::NotAvailable => GroupError::CoordinatorNotAvailable,
             Trouble::NotCoordinator => GroupError::NotCoordinator,
             Trouble::TooLarge => GroupError::RecordsTooLarge,
+            Trouble::ResponseTooLarge => GroupError::ResponseTooLarge,
         }
     }
 }
@@ -173,6 +179,7 @@ impl GroupError {
             GroupError::IllegalGeneration => 22,
             GroupError::InconsistentGroupProtocol | GroupError::WrongProtocol(_) => 23,
             GroupError::InvalidGroupId => 24,
+            GroupError::ResponseTooLarge => 44,
             GroupError::UnknownMemberId => 25,
             GroupError::InvalidSessionTimeout => 26,
             GroupError::TopicDenied => 29,

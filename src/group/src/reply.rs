@@ -37,7 +37,37 @@ pub enum Reply {
     ConsumerDescribed(Result<ConsumerDescription, GroupError>),
 }
 
+/// The estimate for one member, topic or offset in a reply and in the response made from it, without its strings.
+const ENTRY_BYTES: usize = 160;
+
 impl Reply {
+    /// Estimates the bytes of group state that a read-only reply and the response made from it hold.
+    pub fn state_bytes(&self) -> usize {
+        match self {
+            Reply::Fetched(Ok(fetched)) => fetched.bytes(),
+            Reply::Described(Ok(group)) => {
+                let members = group.members.iter().map(ClassicMember::bytes);
+                group.protocol_type.len() + group.protocol.len() + members.sum::<usize>()
+            }
+            Reply::ConsumerDescribed(Ok(group)) => {
+                group.members.iter().map(ConsumerMember::bytes).sum()
+            }
+            Reply::Fetched(Err(_))
+            | Reply::Described(Err(_))
+            | Reply::ConsumerDescribed(Err(_)) => 0,
+            // These cannot be repeated within one request, or are no larger than their request.
+            Reply::Joined(_)
+            | Reply::Synced(_)
+            | Reply::Heartbeat(_)
+            | Reply::Left(_)
+            | Reply::Committed(_)
+            | Reply::OffsetsDeleted(_)
+            | Reply::Listed(_)
+            | Reply::Deleted(_)
+            | Reply::ConsumerHeartbeat(_) => 0,
+        }
+    }
+
     /// Whether a bound of the machine is why all of it, or a part, was refused.
     pub fn is_at_limit(&self) -> bool {
         match self {
@@ -140,6 +170,21 @@ pub struct Listed {
     pub kind: &'static str,
 }
 
+impl Listed {
+    /// Every value of [`Self::state`] and [`Self::kind`].
+    pub const STATES_AND_TYPES: &[&str] = &[
+        "Empty",
+        "PreparingRebalance",
+        "CompletingRebalance",
+        "Assigning",
+        "Reconciling",
+        "Stable",
+        "Dead",
+        "classic",
+        "consumer",
+    ];
+}
+
 /// A group as DescribeGroups shows it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Description {
@@ -234,4 +279,46 @@ pub struct ConsumerMember {
     pub target: Vec<TopicAssignment>,
     /// Whether it speaks the classic protocol.
     pub classic: bool,
+}
+
+fn optional_bytes(text: Option<&Arc<str>>) -> usize {
+    text.map_or(0, |text| text.len())
+}
+
+impl FetchedOffsets {
+    fn bytes(&self) -> usize {
+        let topic_bytes = |(topic, offsets): &(TopicRef, Vec<FetchedOffset>)| {
+            let name_bytes = match topic {
+                TopicRef::Name(name) => name.len(),
+                TopicRef::Id(_) => 0,
+            };
+            let offset_bytes =
+                |offset: &FetchedOffset| ENTRY_BYTES + optional_bytes(offset.metadata.as_ref());
+            ENTRY_BYTES + name_bytes + offsets.iter().map(offset_bytes).sum::<usize>()
+        };
+        self.topics.iter().map(topic_bytes).sum()
+    }
+}
+
+impl ClassicMember {
+    fn bytes(&self) -> usize {
+        let ids = self.member.len() + optional_bytes(self.instance.as_ref());
+        let client = self.client_id.len() + self.client_host.len();
+        2 * ENTRY_BYTES + ids + client + self.metadata.len() + self.assignment.len()
+    }
+}
+
+impl ConsumerMember {
+    fn bytes(&self) -> usize {
+        let required = [&self.member, &self.client_id, &self.client_host];
+        let optional = [&self.instance, &self.rack, &self.topic_regex];
+        let texts = required.into_iter().chain(optional.into_iter().flatten());
+        let texts = texts.chain(&self.topic_names);
+        let topics = self.assignment.iter().chain(&self.target);
+        let topic_bytes = |topic: &TopicAssignment| {
+            ENTRY_BYTES + topic.name.len() + size_of_val(&topic.partitions[..])
+        };
+        let text_bytes = |text: &Arc<str>| ENTRY_BYTES / 2 + text.len();
+        texts.map(text_bytes).chain(topics.map(topic_bytes)).sum()
+    }
 }

@@ -216,6 +216,18 @@ impl BatchHeader {
     }
 
     /// Length and magic have been checked.
+    /// Returns the codec of the batch that starts `bytes` without checking anything else, or `None` if the
+    /// attributes are missing or invalid.
+    #[inline]
+    pub fn peek_codec(bytes: &[u8]) -> Option<Codec> {
+        let bits = bytes.get(AT_ATTRIBUTES..)?.first_chunk()?;
+        Some(
+            Attributes::from_bits(u16::from_be_bytes(*bits))
+                .ok()?
+                .codec(),
+        )
+    }
+
     fn from_bytes(bytes: &[u8; HEADER_BYTES]) -> Result<BatchHeader, RecordError> {
         let mut fields = Fields(bytes);
         let base_offset = i64::from_be_bytes(fields.take());

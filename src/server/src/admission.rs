@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | its frame's bytes | [`RequestMemory`] | the answer is encoded, or a coordinator has taken the request over |
 //! | the turn to make a large answer | [`LargeReplies`](crate::large_replies::LargeReplies) | the answer's bytes are held |
+//! | working memory, if it is large | [`RequestMemory`] | the response is encoded; for Produce and Fetch, sent |
 //! | its answer's bytes | [`ReplyMemory`](tailwater_broker::fetch::ReplyMemory) | the socket has taken them |
 //!
 //! Invariant: they are taken in this order, and a request that holds one waits for none above it. So a request that
@@ -23,6 +24,7 @@ use crate::request_memory::{Charge, RequestMemory};
 pub(crate) struct Admission {
     frame: Option<Charge>,
     turn: Option<Permit>,
+    working: Option<Charge>,
     answer: Option<HeldReply>,
 }
 
@@ -31,15 +33,15 @@ impl Admission {
     pub(crate) fn new(frame: Charge) -> Self {
         Self {
             frame: Some(frame),
-            turn: None,
-            answer: None,
+            ..Self::default()
         }
     }
 
     /// Moves the frame to the memory of requests that wait for long. `false`: there is no room, and the
     /// request must not wait.
     pub(crate) fn park(&mut self, memory: &RequestMemory) -> bool {
-        let parked = self.frame.as_mut().is_none_or(|frame| memory.park(frame));
+        let mut charges = self.frame.iter_mut().chain(&mut self.working);
+        let parked = charges.all(|charge| memory.park(charge));
         if !parked {
             count(Counter::FetchesNotParked);
         }
@@ -51,22 +53,43 @@ impl Admission {
         self.frame = None;
     }
 
+    /// Releases the frame and the working memory: a coordinator has taken the request over.
+    pub(crate) fn release_request(&mut self) {
+        (self.frame, self.working) = (None, None);
+    }
+
+    /// Records the working memory that was reserved for a large request.
+    pub(crate) fn take_working(&mut self, working: Charge) {
+        self.working = Some(working);
+    }
+
+    /// Releases the working memory.
+    pub(crate) fn release_working(&mut self) {
+        self.working = None;
+    }
+
+    /// Returns whether it is this request's turn to build a large response.
+    pub(crate) fn has_turn(&self) -> bool {
+        self.turn.is_some()
+    }
+
+    /// Releases the turn and the working memory, so that the request can wait in another queue.
+    pub(crate) fn release_turn(&mut self) {
+        (self.turn, self.working) = (None, None);
+    }
+
     /// The request's turn has come to make a large answer.
     pub(crate) fn take_turn(&mut self, turn: Permit) {
         assert!(
-            self.turn.is_none() && self.answer.is_none(),
+            self.turn.is_none() && self.working.is_none() && self.answer.is_none(),
             "taken in order"
         );
         self.turn = Some(turn);
     }
 
-    /// The answer is encoded: from here on the request holds the answer's memory alone, if that needs any.
+    /// Releases the frame and the turn once the response is encoded, and keeps the response's memory instead.
     pub(crate) fn answered(&mut self, answer: Option<HeldReply>) {
-        *self = Self {
-            frame: None,
-            turn: None,
-            answer,
-        };
+        (self.frame, self.turn, self.answer) = (None, None, answer);
     }
 
     /// What the answer holds.

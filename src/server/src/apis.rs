@@ -34,6 +34,9 @@ pub(crate) enum Answer {
     FromImage,
     /// Large, of what other shards or a disk may have to tell.
     FromOthers,
+    /// Can be far larger than both the request and the broker's state, because the request can name the same item
+    /// many times. The handler reads state through a [`ResponseBudget`](tailwater_broker::ResponseBudget).
+    Budgeted,
     /// Nobody can say before other members are there: then it has its turn.
     FromMembers,
     /// It takes care of its memory itself.
@@ -76,7 +79,7 @@ macro_rules! api_table {
 api_table! {
     // A produce overlaps others, a fetch holds memory until its reply is sent, and a login may end the connection.
     by the router {
-        Produce: Overlapping, Small, [Write Topic, Write TransactionalId];
+        Produce: Overlapping, Charged, [Write Topic, Write TransactionalId];
         Fetch: AloneAndParks, Charged, [Read Topic];
         SaslHandshake: Alone, Small, [];
         SaslAuthenticate: Alone, Small, [];
@@ -88,17 +91,17 @@ api_table! {
             => metadata::handle.await;
         OffsetCommit: Alone, Small, [Read Group, Read Topic] => offset_commit::handle.await;
         // As many groups, members and offsets as the coordinators hold.
-        OffsetFetch: Alone, FromOthers, [Describe Group, Describe Topic] => offset_fetch::handle.await;
+        OffsetFetch: Alone, Budgeted, [Describe Group, Describe Topic] => offset_fetch::handle.await;
         FindCoordinator: Alone, Small, [Describe Group, Describe TransactionalId] => find_coordinator::handle.await;
         JoinGroup: AloneAndParks, FromMembers, [Read Group] => join_group::handle.await;
         SyncGroup: AloneAndParks, FromMembers, [Read Group] => sync_group::handle.await;
         Heartbeat: Alone, Small, [Read Group] => heartbeat::handle.await;
         LeaveGroup: Alone, Small, [Read Group] => leave_group::handle.await;
-        DescribeGroups: Alone, FromOthers, [Describe Group] => describe_groups::handle.await;
+        DescribeGroups: Alone, Budgeted, [Describe Group] => describe_groups::handle.await;
         ListGroups: Alone, FromOthers, [Describe Group, Describe Cluster] => list_groups::handle.await;
         ApiVersions: Alone, Small, [] => api_versions::handle;
         // Its answer has all configurations of each topic.
-        CreateTopics: Alone, FromOthers, [Create Cluster, Create Topic, DescribeConfigs Topic]
+        CreateTopics: Alone, Budgeted, [Create Cluster, Create Topic, DescribeConfigs Topic]
             => create_topics::handle.await;
         DeleteTopics: Alone, Small, [Delete Cluster, Delete Topic, Describe Topic] => delete_topics::handle.await;
         DeleteRecords: Alone, Small, [Delete Topic] => delete_records::handle.await;
@@ -115,34 +118,35 @@ api_table! {
             => txn_offset_commit::handle.await;
         WriteTxnMarkers: Alone, Small, [Alter Cluster, ClusterAction Cluster] => write_txn_markers::handle.await;
         // As many producers, partitions and ids as there are.
-        DescribeProducers: Alone, FromOthers, [Read Topic] => describe_producers::handle.await;
-        DescribeTransactions: Alone, FromOthers, [Describe TransactionalId, Describe Topic]
+        DescribeProducers: Alone, Budgeted, [Read Topic] => describe_producers::handle.await;
+        DescribeTransactions: Alone, Budgeted, [Describe TransactionalId, Describe Topic]
             => describe_transactions::handle.await;
         ListTransactions: Alone, FromOthers, [Describe TransactionalId] => list_transactions::handle.await;
-        DescribeConfigs: Alone, FromImage, [DescribeConfigs Topic, DescribeConfigs Cluster] => describe_configs::handle;
+        DescribeConfigs: Alone, Budgeted, [DescribeConfigs Topic, DescribeConfigs Cluster]
+            => describe_configs::handle.await;
         AlterConfigs: Alone, Small, [AlterConfigs Topic, AlterConfigs Cluster] => alter_configs::replace.await;
         IncrementalAlterConfigs: Alone, Small, [AlterConfigs Topic, AlterConfigs Cluster] => alter_configs::change.await;
         DescribeLogDirs: Alone, FromOthers, [Describe Cluster] => describe_log_dirs::handle.await;
         CreatePartitions: Alone, Small, [Alter Topic] => create_partitions::handle.await;
-        DeleteGroups: Alone, Small, [Delete Group] => delete_groups::handle.await;
+        DeleteGroups: Alone, Budgeted, [Delete Group] => delete_groups::handle.await;
         OffsetDelete: Alone, Small, [Delete Group, Read Topic] => offset_delete::handle.await;
         DescribeCluster: Alone, Small, [Describe Cluster] => describe_cluster::handle;
         ConsumerGroupHeartbeat: Alone, Small, [Read Group, Describe Topic] => consumer_group_heartbeat::handle.await;
-        ConsumerGroupDescribe: Alone, FromOthers, [Describe Group, Describe Topic]
+        ConsumerGroupDescribe: Alone, Budgeted, [Describe Group, Describe Topic]
             => consumer_group_describe::handle.await;
-        DescribeTopicPartitions: Alone, FromImage, [Describe Topic] => describe_topic_partitions::handle;
+        DescribeTopicPartitions: Alone, FromImage, [Describe Topic] => describe_topic_partitions::handle.await;
         // As many as there are.
-        DescribeAcls: Alone, FromImage, [Describe Cluster] => acls::describe;
+        DescribeAcls: Alone, FromImage, [Describe Cluster] => acls::describe.await;
         CreateAcls: Alone, Small, [Alter Cluster] => acls::create.await;
-        DeleteAcls: Alone, FromImage, [Alter Cluster] => acls::delete.await;
-        DescribeClientQuotas: Alone, FromImage, [DescribeConfigs Cluster] => client_quotas::describe;
+        DeleteAcls: Alone, FromOthers, [Alter Cluster] => acls::delete.await;
+        DescribeClientQuotas: Alone, FromImage, [DescribeConfigs Cluster] => client_quotas::describe.await;
         AlterClientQuotas: Alone, Small, [AlterConfigs Cluster] => client_quotas::alter.await;
-        DescribeUserScramCredentials: Alone, FromImage, [Describe Cluster] => user_scram_credentials::describe;
+        DescribeUserScramCredentials: Alone, FromImage, [Describe Cluster] => user_scram_credentials::describe.await;
         AlterUserScramCredentials: Alone, Small, [Alter Cluster] => user_scram_credentials::alter.await;
         CreateDelegationToken: Alone, Small, [CreateTokens User] => delegation_tokens::create.await;
         RenewDelegationToken: Alone, Small, [] => delegation_tokens::renew.await;
         ExpireDelegationToken: Alone, Small, [] => delegation_tokens::expire.await;
         DescribeDelegationToken: Alone, FromImage, [Describe DelegationToken, DescribeTokens User]
-            => delegation_tokens::describe;
+            => delegation_tokens::describe.await;
     }
 }

@@ -1,40 +1,51 @@
-//! Large answers that are no fetch: one at a time.
+//! The memory limits for responses other than Produce and Fetch.
 //!
-//! How large an answer is is known once it is there, and then it may have to wait for reply memory.
-//! So that only one waits while nothing counts it, an answer that may be large is made in its turn:
-//! the turn ends when its memory is reserved. There are lines of their own for answers that come
-//! from this shard's own image, so that they never wait for a disk or another shard, and for
-//! readers that lag, so that who reads does not wait behind who does not.
+//! The size of a response is known only after its handler has built it. A shard therefore builds one potentially
+//! large response at a time per queue: the request waits for its *turn*, and keeps it until reply memory has been
+//! reserved for the encoded bytes. Responses from the shard's own metadata image have their own queue, so that they
+//! never wait for a disk or another shard. Clients that lag have their own queues too, so that a client that reads
+//! never waits behind one that does not.
 //!
-//! Who waits for a turn while somebody waits for memory counts as waiting for memory too.
+//! Three limits apply, and a handler cannot bypass them:
+//! - The part of a response that mirrors its request is covered by the request's working memory (`router`).
+//! - State that a request can ask for repeatedly is available only through a [`ResponseBudget`].
+//! - [`LargeReplies::encode`] measures every response, and reserves memory before it encodes.
+//!
+//! A request that waits for its turn while another waits for memory also counts as waiting for memory.
 
 use std::cell::Cell;
 
+use tailwater_broker::ResponseBudget;
 use tailwater_broker::fetch::{HeldReply, ReplyMemory};
 use tailwater_shards::sync::Semaphore;
-use tailwater_wire::Request;
+use tailwater_shards::{Counter, Instant, aside, count, now};
+use tailwater_wire::{Encoded, MeasuredResponse, Response};
 
 use crate::apis::{Answer, Api};
-use crate::handlers::metadata;
-use crate::limits::{LARGE_REQUEST_BYTES, REPLY_UNCHARGED_BYTES};
-use crate::router::RequestContext;
-use crate::shard::Shard;
+use crate::limits::{
+    INLINE_ENCODE_BYTES_MAX, LIMIT_WARNING_INTERVAL, REPLY_UNCHARGED_BYTES,
+    RESPONSE_BUILD_BYTES_MIN, RESPONSE_BYTES_LIMIT_MIN,
+};
+use crate::router::{RequestContext, encoded};
 
-/// The lines of a shard, and the memory that all of them lead to.
+/// A shard's queues for large responses, and the memory that they share.
 pub(crate) struct LargeReplies {
-    from_image: Line,
-    others: Line,
+    from_image: Queue,
+    others: Queue,
     memory: ReplyMemory,
-    /// What the last large answer had: what the next may be expected to want.
+    /// The size of a [`ResponseBudget`], in bytes.
+    build_bytes_max: usize,
+    /// The size of the last large response: the estimate for the next one.
     bytes_last: Cell<u64>,
+    warned_at: Cell<Option<Instant>>,
 }
 
-struct Line {
+struct Queue {
     prompt: Semaphore,
     lagging: Semaphore,
 }
 
-impl Line {
+impl Queue {
     fn new() -> Self {
         Self {
             prompt: Semaphore::new(1),
@@ -44,62 +55,93 @@ impl Line {
 }
 
 impl LargeReplies {
-    pub(crate) fn new(memory: ReplyMemory) -> Self {
+    pub(crate) fn new(memory: ReplyMemory, build_bytes: u64) -> Self {
         Self {
-            from_image: Line::new(),
-            others: Line::new(),
+            from_image: Queue::new(),
+            others: Queue::new(),
             memory,
+            build_bytes_max: usize::try_from(build_bytes).unwrap_or(usize::MAX),
             bytes_last: Cell::new(REPLY_UNCHARGED_BYTES as u64),
+            warned_at: Cell::new(None),
         }
     }
 
-    /// Waits for the turn of a request whose answer may be large.
-    pub(crate) async fn turn(
-        &self,
-        shard: &Shard,
-        context: &RequestContext,
-        request: &Request,
-        lags: bool,
-    ) {
-        let answer = match request {
-            Request::Metadata(request) if metadata::creates(shard, request) => Answer::FromOthers,
-            _ => Api::of(context.header.api).answer,
-        };
-        let line = match answer {
+    /// Waits for the request's turn to build a response of this class, unless it needs none or already has it.
+    pub(crate) async fn turn(&self, context: &RequestContext, class: Answer, lags: bool) {
+        let queue = match class {
+            _ if context.admission.borrow().has_turn() => return,
             Answer::FromImage => &self.from_image,
-            Answer::FromOthers => &self.others,
-            Answer::Small if context.frame_bytes > LARGE_REQUEST_BYTES => &self.others,
+            Answer::FromOthers | Answer::Budgeted => &self.others,
             Answer::Small | Answer::FromMembers | Answer::Charged => return,
         };
-        self.turn_in(line, context, lags).await;
-    }
-
-    /// The answer is there and has yet to be encoded: one that had to wait for other members waits for its
-    /// turn only now.
-    pub(crate) async fn turn_when_there(&self, context: &RequestContext, lags: bool) {
-        if matches!(Api::of(context.header.api).answer, Answer::FromMembers) {
-            self.turn_in(&self.from_image, context, lags).await;
-        }
-    }
-
-    async fn turn_in(&self, line: &Line, context: &RequestContext, lags: bool) {
-        let line = if lags { &line.lagging } else { &line.prompt };
+        let queue = if lags { &queue.lagging } else { &queue.prompt };
         let _queued = self.memory.queue(self.bytes_last.get(), lags);
-        let turn = line.acquire(1).await;
+        let turn = queue.acquire(1).await;
         context.admission.borrow_mut().take_turn(turn);
+        context.lags.set(lags);
     }
 
-    /// What an answer may weigh while it is made: as much as one may hold when it is sent.
-    pub(crate) fn bytes_max(&self) -> usize {
-        usize::try_from(self.memory.reply_bytes_max()).unwrap_or(usize::MAX)
+    /// Creates the budget for the response to a request that has its turn.
+    ///
+    /// # Panics
+    /// If the API's row is not [`Answer::Budgeted`]: the memory plan allows for one budget per queue of that class.
+    pub(crate) fn budget(&self, context: &RequestContext) -> ResponseBudget {
+        let api = context.header.api;
+        assert_eq!(Api::of(api).answer, Answer::Budgeted, "the row of {api:?}");
+        let share = self.build_bytes_max / if context.lags.get() { 2 } else { 1 };
+        ResponseBudget::new(share.max(RESPONSE_BUILD_BYTES_MIN))
     }
 
-    /// Reply memory for an answer of so many bytes that is there already, if it is large.
-    pub(crate) async fn charge(&self, bytes: usize, lags: bool) -> Option<HeldReply> {
-        if bytes <= REPLY_UNCHARGED_BYTES {
+    /// Reserves reply memory for `response` if it is large, then encodes it. Returns `None` if it is too large or
+    /// cannot be encoded, which closes the connection.
+    pub(crate) async fn encode(
+        &self,
+        context: &RequestContext,
+        response: Response,
+        lags: impl Fn() -> bool,
+    ) -> Option<(Encoded, Option<HeldReply>)> {
+        let header = &context.header;
+        if Api::of(header.api).answer == Answer::FromMembers {
+            // It may have waited minutes for other members, so it takes its turn only now.
+            context.admission.borrow_mut().release_working();
+            self.turn(context, Answer::FromImage, lags()).await;
+        }
+        let response = encoded(header, MeasuredResponse::new(header, response))?;
+        let bytes = response.total_bytes();
+        let limit = self
+            .memory
+            .reply_bytes_max()
+            .max(RESPONSE_BYTES_LIMIT_MIN as u64);
+        if bytes as u64 > limit {
+            count(Counter::ResponsesTooLarge);
+            let reason = format!(
+                "the {:?} response has {bytes} bytes and the limit is {limit}; request less or raise --memory",
+                header.api
+            );
+            self.warn(context, &reason);
+            aside(move || drop(response)).await;
             return None;
         }
-        self.bytes_last.set(bytes as u64);
-        Some(self.memory.reserve(bytes as u64, lags).await)
+        let mut held = None;
+        if bytes > REPLY_UNCHARGED_BYTES {
+            self.bytes_last.set(bytes as u64);
+            held = Some(self.memory.reserve(bytes as u64, lags()).await);
+        }
+        let result = match bytes > INLINE_ENCODE_BYTES_MAX {
+            true => aside(move || response.encode()).await,
+            false => response.encode(),
+        };
+        context.admission.borrow_mut().release_working();
+        Some((encoded(header, result)?, held))
+    }
+
+    /// Logs that a connection is closed because of a memory limit, at most once per [`LIMIT_WARNING_INTERVAL`].
+    pub(crate) fn warn(&self, context: &RequestContext, reason: &dyn std::fmt::Display) {
+        let is_due = |last: Instant| now() - last >= LIMIT_WARNING_INTERVAL;
+        if self.warned_at.get().is_none_or(is_due) {
+            self.warned_at.set(Some(now()));
+            let peer = context.session.peer().map(tracing::field::display);
+            tracing::warn!(peer, %reason, "closing connection: memory limit exceeded");
+        }
     }
 }

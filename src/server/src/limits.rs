@@ -77,8 +77,28 @@ pub(crate) const SEND_STEP_MAX: Duration = Duration::from_secs(30);
 /// at a time.
 pub(crate) const REPLY_UNCHARGED_BYTES: usize = 4 * 1024;
 
-/// A request of this size may have a large reply, whatever it asks.
-pub(crate) const LARGE_REQUEST_BYTES: usize = 4 * 1024;
+/// The working memory that one request may need, in bytes: the size of the shard's pool, clamped to this range.
+/// That is 16,000 to 32,000 array elements. A request that needs more closes its connection.
+pub(crate) const WORKING_BYTES_LIMIT: std::ops::RangeInclusive<usize> = 8 << 20..=16 << 20;
+
+/// Bytes added to that limit for each partition in the cluster, so that a request can always name all of them.
+pub(crate) const WORKING_BYTES_PER_PARTITION: usize = 1280;
+
+/// A request that needs more working memory than this, in bytes, is decoded on a worker thread.
+pub(crate) const INLINE_DECODE_BYTES_MAX: usize = 1 << 20;
+
+/// A response of more bytes than this is encoded and dropped on a worker thread.
+pub(crate) const INLINE_ENCODE_BYTES_MAX: usize = 128 * 1024;
+
+/// The least that a response may copy of the broker's state while it is built, in bytes.
+pub(crate) const RESPONSE_BUILD_BYTES_MIN: usize = 4 << 20;
+
+/// The limit for an encoded response is never below this, in bytes. Metadata for the most partitions that a broker
+/// can hold fits. A larger response closes its connection.
+pub(crate) const RESPONSE_BYTES_LIMIT_MIN: usize = 8 << 20;
+
+/// The shortest interval between two warnings of a shard about requests or responses that exceed these limits.
+pub(crate) const LIMIT_WARNING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A reader lags when its peer has not taken this much of what was sent to it.
 pub(crate) const LAG_BYTES: usize = 64 * 1024;

@@ -17,6 +17,11 @@ pub struct MemoryPlan {
     pub(crate) coordinators_bytes: u64,
     /// Frames, until they are answered. One ordinary request always fits.
     pub(crate) requests_bytes: u64,
+    /// Large requests in decoded form, and the lists that their handlers work on.
+    pub(crate) working_bytes: u64,
+    /// State that one response may copy while it is built. A shard builds at most two such responses at a time, and
+    /// the one for a client that lags gets half of this.
+    pub(crate) response_build_bytes: u64,
     /// Fetch sessions, and large replies until they have left. Two ordinary fetches always fit.
     pub(crate) replies_bytes: u64,
     /// What a shadow asks its source for at a time.
@@ -30,7 +35,9 @@ impl MemoryPlan {
         let shadow = config.shadow.as_ref().map_or(0, |_| each / 16);
         Self {
             shards,
-            caches_bytes: each / 2 - shadow,
+            caches_bytes: each * 3 / 8 - shadow,
+            working_bytes: each / 32,
+            response_build_bytes: each / 16,
             coordinators_bytes: (each / 8).max(MIB),
             requests_bytes: (each / 4).max(4 * MIB),
             replies_bytes: (each / 4).max(4 * MIB),
@@ -43,8 +50,8 @@ impl fmt::Display for MemoryPlan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let parts = [
             self.caches_bytes,
-            self.requests_bytes,
-            self.replies_bytes,
+            self.requests_bytes + self.working_bytes,
+            self.replies_bytes + self.response_build_bytes * 3 / 2,
             self.shadow_bytes,
         ];
         let [caches, requests, replies, shadow] =
@@ -69,10 +76,10 @@ mod tests {
     #[test]
     fn the_sum_is_what_was_given_or_says_that_the_shards_need_more() {
         let mut config = config(64 * MIB, None);
-        let told = "64 MiB = 32 caches and groups + 16 requests + 16 replies";
+        let told = "64 MiB = 24 caches and groups + 18 requests + 22 replies";
         assert_eq!(MemoryPlan::of(&config).to_string(), told);
         config.cpus = (0..8).collect();
-        let told = "96 MiB = 32 caches and groups + 32 requests + 32 replies";
+        let told = "96 MiB = 24 caches and groups + 34 requests + 38 replies";
         assert_eq!(MemoryPlan::of(&config).to_string(), told);
     }
 }

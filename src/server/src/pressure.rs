@@ -45,9 +45,10 @@ enum Memory {
 }
 
 impl Memory {
-    const ALL: [Self; 4] = [
+    const ALL: [Self; 5] = [
         Self::Frames(Pool::Small),
         Self::Frames(Pool::Large),
+        Self::Frames(Pool::Working),
         Self::Replies { lags: false },
         Self::Replies { lags: true },
     ];

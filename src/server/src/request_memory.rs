@@ -18,7 +18,10 @@ use tailwater_shards::sync::{Budget, Permit, Semaphore};
 use tailwater_shards::{Counter, count};
 
 use crate::connection::Holding;
-use crate::limits::{PARKED_DIVISOR, SMALL_FRAME_BYTES_MAX, SMALL_FRAMES_DIVISOR};
+use crate::limits::{
+    PARKED_DIVISOR, SMALL_FRAME_BYTES_MAX, SMALL_FRAMES_DIVISOR, WORKING_BYTES_LIMIT,
+    WORKING_BYTES_PER_PARTITION,
+};
 
 /// Which of the pools.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,10 +32,12 @@ pub(crate) enum Pool {
     Large,
     /// Of those that are parked. Nobody waits for it.
     Parked,
+    /// Working memory of large requests: their decoded form and the lists that their handlers work on.
+    Working,
 }
 
 /// How many there are.
-pub(crate) const POOLS: usize = 3;
+pub(crate) const POOLS: usize = 4;
 
 impl Pool {
     /// The one that a frame of so many bytes waits for.
@@ -57,13 +62,21 @@ pub(crate) fn large_frames_bytes(bytes: u64) -> u64 {
 }
 
 impl RequestMemory {
+    /// Creates `bytes` of memory for frames, and no working memory.
+    #[cfg(any(test, feature = "fuzzing"))]
     pub(crate) fn new(bytes: u64) -> Self {
+        Self::with_working(bytes, 0)
+    }
+
+    /// Creates `bytes` of memory for frames and `working_bytes` of working memory.
+    pub(crate) fn with_working(bytes: u64, working_bytes: u64) -> Self {
         let large = large_frames_bytes(bytes);
         let parked = bytes / PARKED_DIVISOR;
         let pools = [
             Semaphore::new(bytes - large - parked),
             Semaphore::smallest_first(large),
             Semaphore::new(parked),
+            Semaphore::smallest_first(working_bytes),
         ];
         Self {
             budget: Budget::new(pools),
@@ -90,6 +103,28 @@ impl RequestMemory {
         Charge::new(pool, permit, holding)
     }
 
+    /// Returns the most working memory that one request may need, in bytes, in a cluster with `partitions`
+    /// partitions. It also limits the request's CPU time, so it does not grow with the pool beyond a point.
+    pub(crate) fn working_bytes_max(&self, partitions: usize) -> usize {
+        let pool = usize::try_from(self.budget.total(Pool::Working as usize)).unwrap_or(usize::MAX);
+        let base = pool.clamp(*WORKING_BYTES_LIMIT.start(), *WORKING_BYTES_LIMIT.end());
+        base + partitions * WORKING_BYTES_PER_PARTITION
+    }
+
+    /// Waits for `bytes` of working memory. A request that needs more than the pool has takes all of it.
+    pub(crate) async fn charge_working(&self, bytes: usize, holding: &Rc<Holding>) -> Charge {
+        let pool = Pool::Working as usize;
+        let bytes = self.budget.total(pool).min(bytes as u64);
+        let permit = match self.budget.try_take(pool, bytes) {
+            Some(permit) => permit,
+            None => {
+                count(Counter::WaitsForRequestMemory);
+                self.budget.take(pool, bytes).await
+            }
+        };
+        Charge::new(Pool::Working, permit, holding)
+    }
+
     /// Whether so many bytes may be read ahead of frames: while half of the large frames' memory is free, and
     /// no frame waits for it.
     pub(crate) fn has_room_ahead(&self, bytes: usize) -> bool {
@@ -108,7 +143,12 @@ impl RequestMemory {
     /// Moves what a request holds to where nobody waits for it, as nobody can say how long it will take;
     /// whether there is room.
     pub(crate) fn park(&self, charge: &mut Charge) -> bool {
-        let Some(permit) = self.budget.try_take(Pool::Parked as usize, charge.bytes()) else {
+        let bytes = match charge.pool {
+            // A waiting fetch keeps only its list of partitions. Most of the estimate is for their results.
+            Pool::Working => charge.bytes() / 4,
+            _ => charge.bytes(),
+        };
+        let Some(permit) = self.budget.try_take(Pool::Parked as usize, bytes) else {
             return false;
         };
         *charge = Charge::new(Pool::Parked, permit, &charge.holding);

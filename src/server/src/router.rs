@@ -7,22 +7,22 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use bytes::{Buf, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 use tailwater_broker::fetch::HeldReply;
 use tailwater_broker::produce::Produce;
-use tailwater_shards::now;
+use tailwater_shards::{Counter, aside, count, now, yield_now};
 use tailwater_wire::messages::SaslAuthenticateRequest;
 use tailwater_wire::{
-    Encoded, Request, RequestFrame, RequestHeader, Response, WireError, encode_response,
+    Encoded, Request, RequestFrame, RequestHeader, Response, WireError, encode_response, skim,
 };
 
 use crate::admission::Admission;
-use crate::apis::{Api, dispatch};
+use crate::apis::{Answer, Api, dispatch};
 use crate::connection::{
     Begins, Control, Ending, Exchange, Frame, OrderedStage, Reply, Service, Transport,
 };
-use crate::handlers::{self, sasl_authenticate};
-use crate::limits::LOGIN_MAX;
+use crate::handlers::{self, metadata, sasl_authenticate};
+use crate::limits::{INLINE_DECODE_BYTES_MAX, LOGIN_MAX};
 use crate::security::{Access, Login, Usage};
 use crate::shard::Shard;
 use crate::stages::Stages;
@@ -110,6 +110,8 @@ pub(crate) struct RequestContext {
     pub(crate) session: Rc<Session>,
     pub(crate) frame_bytes: usize,
     pub(crate) admission: RefCell<Admission>,
+    /// Whether the client lagged when the request queued for its turn to build a large response.
+    pub(crate) lags: Cell<bool>,
 }
 
 impl RequestContext {
@@ -134,6 +136,15 @@ pub(crate) struct Incoming {
     pub(crate) body: Option<Request>,
     /// Of a produce that has begun.
     pub(crate) produce: Option<Produce>,
+    /// The body of a large request, until there is working memory to decode it.
+    undecoded: Option<Box<UndecodedBody>>,
+}
+
+/// The encoded body of a large request.
+struct UndecodedBody {
+    bytes: Bytes,
+    /// The estimate of [`skim::working_bytes`].
+    working_bytes: usize,
 }
 
 /// One connection's way to the handlers.
@@ -179,21 +190,27 @@ impl Service for Router {
             session: Rc::clone(session),
             frame_bytes,
             admission: RefCell::new(Admission::new(frame.charge)),
+            lags: Cell::new(false),
         };
         let request = Incoming {
             context,
             body: None,
             produce: None,
+            undecoded: None,
         };
         let stages = Stages::new(header.api, frame.began, frame.read);
         let exchange = Exchange::new(request, Api::of(header.api).begins, frame_bytes, stages);
         let mut exchange = Box::write(room, exchange);
-        exchange.request.body = Some(match is_bare {
-            true => {
-                Request::SaslAuthenticate(SaslAuthenticateRequest::default().with_auth_bytes(bytes))
-            }
-            false => Request::decode(&header, bytes)?,
-        });
+        let request = &mut exchange.request;
+        if is_bare {
+            let message = SaslAuthenticateRequest::default().with_auth_bytes(bytes);
+            request.body = Some(Request::SaslAuthenticate(message));
+            return Ok(exchange);
+        }
+        request.body = Request::decode_if_small(&header, &bytes)?;
+        if request.body.is_none() {
+            request.undecoded = Some(self.check_large(&request.context, bytes)?);
+        }
         Ok(exchange)
     }
 
@@ -204,6 +221,7 @@ impl Service for Router {
     /// Each kind of request gets a box of its own size: that of a fetch stays while it is parked.
     fn finish_ordering(&self, mut exchange: Box<Exchange<Incoming>>) -> OrderedStage<'_, Incoming> {
         match exchange.request.body {
+            None => Box::pin(self.finish_large(exchange)),
             Some(Request::Produce(_)) => Box::pin(async move {
                 let produce = exchange.request.produce.as_mut();
                 produce.expect("`begin` has seen a Produce").submit().await;
@@ -253,24 +271,111 @@ fn stage_of_handler<'a>(
 }
 
 impl Router {
-    /// The way of a request whose handler stands in the table of APIs.
+    /// Estimates the working memory of a large request, and rejects the request if that exceeds the limit.
+    #[cold]
+    fn check_large(
+        &self,
+        context: &RequestContext,
+        bytes: Bytes,
+    ) -> Result<Box<UndecodedBody>, WireError> {
+        let (shard, header) = (&self.shard, &context.header);
+        let partitions = shard.broker.image().partition_count();
+        let limit = shard.request_memory.working_bytes_max(partitions);
+        let estimate = skim::working_bytes(header.api, header.version, &bytes, limit);
+        if let Err(error @ WireError::RequestTooLarge { .. }) = &estimate {
+            shard.large_replies.warn(context, error);
+        }
+        Ok(Box::new(UndecodedBody {
+            bytes,
+            working_bytes: estimate?,
+        }))
+    }
+
+    /// Runs the ordered stage of a large request: decodes it, then continues as for any other request.
+    async fn finish_large(&self, mut exchange: Box<Exchange<Incoming>>) -> Box<Exchange<Incoming>> {
+        let request = &mut exchange.request;
+        let body = request.undecoded.take().expect("a request begins once");
+        match self.decode_large(&request.context, *body).await {
+            Ok(body) => request.body = Some(body),
+            Err(error) => {
+                count(Counter::ClosedBadRequest);
+                tracing::debug!(%error, "closing connection: malformed request");
+                exchange.reply = exchange.request.context.reply(None, None);
+                return exchange;
+            }
+        }
+        if self.begin(&mut exchange) {
+            return exchange;
+        }
+        self.finish_ordering(exchange).await
+    }
+
+    /// Waits for the request's turn and its working memory, then decodes it. While it waits, it holds only its frame.
+    async fn decode_large(
+        &self,
+        context: &RequestContext,
+        body: UndecodedBody,
+    ) -> Result<Request, WireError> {
+        let (shard, header) = (&self.shard, context.header);
+        let mut class = match Api::of(header.api).answer {
+            // The response is as large as the request.
+            Answer::Small => Answer::FromOthers,
+            class => class,
+        };
+        loop {
+            shard
+                .large_replies
+                .turn(context, class, self.transport.lags())
+                .await;
+            let holding = &self.session.control.holding;
+            let working = shard
+                .request_memory
+                .charge_working(body.working_bytes, holding)
+                .await;
+            context.admission.borrow_mut().take_working(working);
+            let bytes = body.bytes.clone();
+            let request = match body.working_bytes > INLINE_DECODE_BYTES_MAX {
+                true => aside(move || Request::decode(&header, bytes)).await?,
+                false => Request::decode(&header, bytes)?,
+            };
+            if class != Answer::FromImage || self.response_class(context, &request) == class {
+                return Ok(request);
+            }
+            // It will wait for the disk, which must not delay the other responses from the image.
+            class = Answer::FromOthers;
+            context.admission.borrow_mut().release_turn();
+            yield_now().await;
+        }
+    }
+
+    /// Returns how large the response to `request` may be.
+    fn response_class(&self, context: &RequestContext, request: &Request) -> Answer {
+        match request {
+            Request::Metadata(request) if metadata::creates(&self.shard, request) => {
+                Answer::FromOthers
+            }
+            _ => Api::of(context.header.api).answer,
+        }
+    }
+
+    /// Handles a request whose handler is in the API table.
     async fn answer(&self, context: &RequestContext, body: Request, stages: &mut Stages) -> Reply {
         let (header, large) = (&context.header, &self.shard.large_replies);
         if matches!(body, Request::UnsupportedApiVersions) {
             return context.reply(handlers::api_versions::unsupported(header), None);
         }
         let lags = || self.transport.lags();
-        large.turn(&self.shard, context, &body, lags()).await;
+        large
+            .turn(context, self.response_class(context, &body), lags())
+            .await;
         let mut response = dispatch(&self.shard, context, body).await;
         stages.stamp_done();
         match context.hold_up(&self.shard, None) {
             0 => {}
             wait_ms => response.throttle(wait_ms),
         }
-        large.turn_when_there(context, lags()).await;
-        let encoded = encode(header, response);
-        let bytes = encoded.as_ref().map_or(0, |encoded| encoded.total_bytes);
-        let mut reply = context.reply(encoded, large.charge(bytes, lags()).await);
+        let (encoded, held) = large.encode(context, response, lags).await.unzip();
+        let mut reply = context.reply(encoded, held.flatten());
         if Api::of(header.api).begins != Begins::AloneAndParks {
             reply.whose = Whose::of(context, stages, String::new);
         }
@@ -285,10 +390,7 @@ pub(crate) fn encode(header: &RequestHeader, response: Response) -> Option<Encod
 }
 
 /// As [`encode`], of an answer that a handler has written.
-pub(crate) fn encoded(
-    header: &RequestHeader,
-    answer: Result<Encoded, WireError>,
-) -> Option<Encoded> {
+pub(crate) fn encoded<T>(header: &RequestHeader, answer: Result<T, WireError>) -> Option<T> {
     answer
         .inspect_err(|error| tracing::error!(?header, "an answer could not be encoded: {error}"))
         .ok()

@@ -132,9 +132,15 @@ impl Shard {
             guard: Rc::new(Guard::new(program)),
             shadow: program.shadow.clone(),
             registry: Rc::new(Registry::default()),
-            large_replies: Rc::new(LargeReplies::new(replies.clone())),
+            large_replies: Rc::new(LargeReplies::new(
+                replies.clone(),
+                memory.response_build_bytes,
+            )),
             replies,
-            request_memory: RequestMemory::new(memory.requests_bytes),
+            request_memory: RequestMemory::with_working(
+                memory.requests_bytes,
+                memory.working_bytes,
+            ),
             scratch: connection::scratch(),
             limits,
         })

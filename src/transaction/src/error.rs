@@ -79,6 +79,7 @@ impl From<Trouble> for TransactionError {
         match trouble {
             Trouble::Loading => Self::CoordinatorLoadInProgress,
             Trouble::NotAvailable | Trouble::TooLarge => Self::CoordinatorNotAvailable,
+            Trouble::ResponseTooLarge => Self::LimitReached,
             Trouble::NotCoordinator => Self::NotCoordinator,
         }
     }

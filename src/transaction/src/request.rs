@@ -92,7 +92,7 @@ pub struct Filters {
     /// In one of these states.
     pub states: Vec<State>,
     /// Of one of these producer ids.
-    pub producer_ids: Vec<i64>,
+    pub producer_ids: Arc<BTreeSet<i64>>,
     /// Begun longer ago than this, in ms.
     pub longer_than_ms: Option<i64>,
 }

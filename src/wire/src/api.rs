@@ -67,7 +67,7 @@ macro_rules! api_table {
     ($(
         $name:ident($request:ident, $response:ident) = $key:literal: $min:literal-$max:literal,
         flexible from $flexible:literal $(, served from $served:literal)?
-        $(, read by $read:expr)? $(, written by $write:expr)? $(, throttled $never:tt)?;
+        $(, read by $read:expr)? $(, written by $write:expr)? $(, measured by $measure:expr)? $(, throttled $never:tt)?;
     )*) => {
         /// The APIs that this broker serves, by Kafka's names.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -152,6 +152,13 @@ macro_rules! api_table {
                 }
             }
 
+            /// Returns the size in bytes of the encoded response, including its length and header.
+            pub(crate) fn measure(&self, header: &RequestHeader) -> Result<usize, WireError> {
+                match self {
+                    $(Response::$name(response) => given_or_default!($($measure,)? response::measure)(response, header),)*
+                }
+            }
+
             /// Encodes an answer that fits its version.
             pub(crate) fn write(self, header: &RequestHeader) -> Result<Encoded, WireError> {
                 match self {
@@ -165,10 +172,12 @@ macro_rules! api_table {
 api_table! {
     Produce(ProduceRequest, ProduceResponse) = 0: 0-13, flexible from 9, served from 3,
         read by |header: &RequestHeader, body| m::ProduceRequest::decode(header.version, &body),
-        written by |answer: m::ProduceResponse, header| Ok(answer.encode(header));
+        written by |answer: m::ProduceResponse, header| Ok(answer.encode(header)),
+        measured by |response: &m::ProduceResponse, header| Ok(response.clone().encode(header).total_bytes);
     Fetch(FetchRequest, FetchResponse) = 1: 4-18, flexible from 12,
         read by |header: &RequestHeader, body| m::FetchRequest::decode(header.version, &body),
-        written by |answer: m::FetchResponse, header| answer.encode(header);
+        written by |answer: m::FetchResponse, header| answer.encode(header),
+        measured by |response: &m::FetchResponse, header| Ok(response.clone().encode(header)?.total_bytes);
     ListOffsets(ListOffsetsRequest, ListOffsetsResponse) = 2: 1-10, flexible from 6;
     Metadata(MetadataRequest, MetadataResponse) = 3: 0-13, flexible from 9;
     OffsetCommit(OffsetCommitRequest, OffsetCommitResponse) = 8: 2-10, flexible from 8,
@@ -193,7 +202,7 @@ api_table! {
     AddOffsetsToTxn(AddOffsetsToTxnRequest, AddOffsetsToTxnResponse) = 25: 0-4, flexible from 3;
     EndTxn(EndTxnRequest, EndTxnResponse) = 26: 0-5, flexible from 3;
     WriteTxnMarkers(WriteTxnMarkersRequest, WriteTxnMarkersResponse) = 27: 1-2, flexible from 1,
-        read by markers::write_txn_markers, written by markers::encode, throttled never;
+        read by markers::write_txn_markers, written by markers::encode, measured by markers::measure, throttled never;
     TxnOffsetCommit(TxnOffsetCommitRequest, TxnOffsetCommitResponse) = 28: 0-5, flexible from 3;
     DescribeAcls(DescribeAclsRequest, DescribeAclsResponse) = 29: 1-3, flexible from 2;
     CreateAcls(CreateAclsRequest, CreateAclsResponse) = 30: 1-3, flexible from 2;

@@ -22,6 +22,16 @@ pub enum WireError {
         /// The most that is accepted.
         limit: usize,
     },
+    /// Handling the request would take more memory than one request may use.
+    #[error(
+        "the {api:?} request needs more than {limit} bytes of working memory; split it into smaller requests"
+    )]
+    RequestTooLarge {
+        /// The request's API.
+        api: ApiKey,
+        /// The limit in bytes.
+        limit: usize,
+    },
     /// An API that is not served.
     #[error("unknown API key {api_key}")]
     UnknownApi {

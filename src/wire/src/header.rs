@@ -35,8 +35,8 @@ impl<'a> RequestFrame<'a> {
     /// of ApiVersions that is not served: that is to be answered.
     #[inline]
     pub fn decode(frame: &'a [u8]) -> Result<Self, WireError> {
-        // The header costs no memory of its own.
-        let mut reader = Reader::new(frame, usize::MAX);
+        // The header allocates nothing; the limit caps the number of its tagged fields.
+        let mut reader = Reader::new(frame, crate::skim::DECODED_BYTES_FLOOR);
         let api = ApiKey::try_from(reader.i16()?)?;
         let version = reader.i16()?;
         let correlation_id = reader.i32()?;

@@ -40,7 +40,7 @@ pub use error::{Problem, WireError};
 pub use header::{RequestFrame, RequestHeader};
 pub use primitives::{NodeEndpoint, TopicNamed, TopicRef};
 
-pub use response::{Encoded, encode_response};
+pub use response::{Encoded, MeasuredResponse, encode_response};
 
 pub use kafka_protocol::protocol::StrBytes;
 

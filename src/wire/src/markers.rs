@@ -88,6 +88,15 @@ pub(crate) fn encode(
     response::by_codec(answer, &RequestHeader { version, ..*header })
 }
 
+/// Returns the size of what [`encode`] writes, in bytes.
+pub(crate) fn measure(
+    response: &WriteTxnMarkersResponse,
+    header: &RequestHeader,
+) -> Result<usize, WireError> {
+    let version = 1;
+    response::measure(response, &RequestHeader { version, ..*header })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

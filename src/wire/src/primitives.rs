@@ -15,6 +15,9 @@ use crate::error::{Problem, WireError};
 /// The longest string that the protocol allows, compact or not.
 pub(crate) const STRING_BYTES_MAX: usize = i16::MAX as usize;
 
+/// The charge for one tagged field, in bytes. Skipping a field takes time, so their number needs a limit.
+const TAGGED_FIELD_BYTES: usize = 16;
+
 /// A topic as a request names it, and as its answer must name it again.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum TopicRef {
@@ -142,6 +145,11 @@ impl<'a> Reader<'a> {
     /// The error that `problem` is at this place.
     pub(crate) fn error(&self, problem: Problem) -> WireError {
         problem.at(self.at())
+    }
+
+    /// Returns the bytes charged so far.
+    pub(crate) fn decoded_bytes(&self) -> usize {
+        self.decoded_bytes
     }
 
     /// Counts memory that the result will take.
@@ -319,7 +327,11 @@ impl<'a> Reader<'a> {
         mut known: impl FnMut(&mut Self, u32) -> Result<bool, WireError>,
     ) -> Result<(), WireError> {
         let count = self.varint()?;
+        if count == 0 {
+            return Ok(());
+        }
         self.check_tagged_count(count)?;
+        self.charge(count as usize * TAGGED_FIELD_BYTES)?;
         for _ in 0..count {
             let tag = self.varint()?;
             let size = self.varint()? as usize;

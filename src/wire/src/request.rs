@@ -4,11 +4,51 @@ use bytes::Bytes;
 use kafka_protocol::protocol::Decodable;
 
 use crate::api::{ApiKey, Request};
-use crate::error::WireError;
+use crate::error::{Problem, WireError};
 use crate::header::RequestHeader;
+use crate::produce::ProduceRequest;
 use crate::skim;
 
+/// The largest body of a small request other than Produce, in bytes.
+const SMALL_BODY_BYTES_MAX: usize = 4 * 1024;
+
+/// The largest [working memory](skim::working_bytes) of such a request, in bytes: 256 array elements.
+const SMALL_WORKING_BYTES_MAX: usize = 128 * 1024;
+
 impl Request {
+    /// Decodes a request if it is small enough to be handled without reserving working memory, and returns `None`
+    /// otherwise. A small Produce request has up to about 30 partitions, however large its batches are. Produce and
+    /// Fetch bodies are read only once.
+    ///
+    /// # Errors
+    /// Those of [`Request::decode`].
+    #[inline]
+    pub fn decode_if_small(
+        header: &RequestHeader,
+        body: &Bytes,
+    ) -> Result<Option<Request>, WireError> {
+        let (api, version) = (header.api, header.version);
+        let is_small = match api {
+            _ if !api.row().served.contains(version) => true,
+            ApiKey::Produce => {
+                let limit = skim::DECODED_BYTES_FLOOR;
+                return match ProduceRequest::decode_within(version, body, limit) {
+                    Ok(request) => Ok(Some(Request::Produce(request))),
+                    Err(WireError::Malformed {
+                        problem: Problem::DecodedTooLarge { .. },
+                        ..
+                    }) => Ok(None),
+                    Err(error) => Err(error),
+                };
+            }
+            _ if body.len() > SMALL_BODY_BYTES_MAX => false,
+            ApiKey::Fetch => true,
+            _ => skim::working_bytes(api, version, body, SMALL_WORKING_BYTES_MAX).is_ok(),
+        };
+        let decoded = is_small.then(|| Request::decode(header, body.clone()));
+        decoded.transpose()
+    }
+
     /// Decodes a body, which is all of it and nothing more.
     ///
     /// An error means that the connection is to be closed.

@@ -27,24 +27,69 @@ pub fn encode_response(header: &RequestHeader, response: Response) -> Result<Enc
     fit::fit(header.version, response).write(header)
 }
 
+/// A response whose encoded size is known, so that memory can be reserved for it before it is encoded.
+#[derive(Debug)]
+pub struct MeasuredResponse {
+    header: RequestHeader,
+    response: Response,
+    total_bytes: usize,
+}
+
+impl MeasuredResponse {
+    /// Measures the response to the request of `header`.
+    ///
+    /// # Errors
+    /// Those of [`encode_response`].
+    pub fn new(header: &RequestHeader, response: Response) -> Result<Self, WireError> {
+        assert_eq!(header.api, response.api(), "a response of another API");
+        let response = fit::fit(header.version, response);
+        Ok(Self {
+            header: *header,
+            total_bytes: response.measure(header)?,
+            response,
+        })
+    }
+
+    /// Returns the size in bytes that [`Self::encode`] allocates, including the length and the header.
+    pub fn total_bytes(&self) -> usize {
+        self.total_bytes
+    }
+
+    /// Encodes the response.
+    ///
+    /// # Errors
+    /// Those of [`encode_response`].
+    pub fn encode(self) -> Result<Encoded, WireError> {
+        self.response.write(&self.header)
+    }
+}
+
+pub(crate) fn measure<T: Encodable>(
+    response: &T,
+    header: &RequestHeader,
+) -> Result<usize, WireError> {
+    let body_bytes = response.compute_size(header.version);
+    Ok(HEADER_BYTES_MAX + body_bytes.map_err(|error| encode_error(header, &error))?)
+}
+
 pub(crate) fn by_codec<T: Encodable>(
     response: T,
     header: &RequestHeader,
 ) -> Result<Encoded, WireError> {
-    let error = |error: &dyn std::fmt::Display| WireError::Encode {
-        api: header.api,
-        version: header.version,
-        reason: error.to_string(),
-    };
-    let body_bytes = response
-        .compute_size(header.version)
-        .map_err(|e| error(&e))?;
-    let mut buffer = BytesMut::with_capacity(HEADER_BYTES_MAX + body_bytes);
+    let mut buffer = BytesMut::with_capacity(measure(&response, header)?);
     header.begin_answer(&mut buffer);
     response
         .encode(&mut buffer, header.version)
-        .map_err(|e| error(&e))?;
+        .map_err(|error| encode_error(header, &error))?;
     Ok(Encoded::one(buffer))
+}
+
+fn encode_error(header: &RequestHeader, error: &dyn std::fmt::Display) -> WireError {
+    WireError::Encode {
+        api: header.api,
+        version: header.version,
+        reason: error.to_string(),
+    }
 }
 
 /// Length, correlation id, no tags.

@@ -195,8 +195,8 @@ pub(crate) async fn read_offsets(
         wanted: WantedOffsets::All,
         require_stable: true,
     });
-    let mut answers = broker.ask_groups(vec![(protocol.group(), request)]).await;
-    let Reply::Fetched(Ok(fetched)) = answers.pop().expect("one ask, one answer")? else {
+    let reply = broker.ask_group(protocol.group(), request).await?;
+    let Reply::Fetched(Ok(fetched)) = reply else {
         return Ok(());
     };
     let wanted = TopicRef::Name(Arc::from(name(TOPIC)));

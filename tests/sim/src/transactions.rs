@@ -228,10 +228,7 @@ async fn offset(broker: &Broker, id: u8) -> Option<i64> {
             wanted: WantedOffsets::Of(wanted),
             require_stable: true,
         });
-        let answer = broker
-            .ask_groups(vec![(group.clone(), fetch)])
-            .await
-            .pop()?;
+        let answer = broker.ask_group(group.clone(), fetch).await;
         match answer {
             Ok(Reply::Fetched(Ok(fetched))) => {
                 let offset = fetched.topics.first()?.1.first()?;

@@ -4,13 +4,13 @@ use super::broker_keys::{broker_key, broker_keys};
 use super::key::Key;
 use super::topic_keys::{TOPIC_KEYS, TopicKey};
 use super::{BrokerScope, BrokerSettings, ConfigEntry, ConfigSource, ConfigType};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// What to list.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Listing<'a> {
     /// Only these names; `None` is all.
-    pub(crate) names: Option<&'a [String]>,
+    pub(crate) names: Option<&'a BTreeSet<String>>,
     /// With the other places a value could be from.
     pub(crate) synonyms: bool,
     /// With the texts.
@@ -19,8 +19,7 @@ pub(crate) struct Listing<'a> {
 
 impl Listing<'_> {
     pub(crate) fn wants(&self, name: &str) -> bool {
-        self.names
-            .is_none_or(|names| names.iter().any(|wanted| wanted == name))
+        self.names.is_none_or(|names| names.contains(name))
     }
 }
 

@@ -69,7 +69,7 @@ pub struct ConfigQuery {
     /// Of what.
     pub resource: ConfigResource,
     /// Only these names; `None` is all.
-    pub names: Option<Vec<String>>,
+    pub names: Option<std::collections::BTreeSet<String>>,
 }
 
 /// One configuration as DescribeConfigs and CreateTopics list it.

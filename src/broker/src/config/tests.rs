@@ -293,7 +293,7 @@ fn entries_tell_their_source_and_all_synonyms() {
 fn only_what_is_asked_for_is_listed() {
     let names = ["retention.ms".to_owned(), "nope".to_owned()];
     let listing = Listing {
-        names: Some(&names),
+        names: Some(&names.into()),
         synonyms: false,
         documentation: false,
     };

@@ -13,13 +13,14 @@ use std::sync::Arc;
 use futures_util::future::{Either, FutureExt, LocalBoxFuture, join_all, select};
 use tailwater_coordinator::{Machine, Trouble};
 use tailwater_shards::sync::Notify;
-use tailwater_shards::{ShardId, spawn, yield_now};
+use tailwater_shards::{ShardId, YieldBudget, spawn, yield_now};
 use tailwater_storage::TopicPartition;
 
 use super::partition_of::partition_of;
 use super::runtime::{Asked, Runtime};
 use super::waiting::{Answer, Settled, Slot};
 use super::{Coordinators, Hosted};
+use crate::ResponseBudget;
 use crate::broker::Inner;
 use crate::reach::{Reach, ask_owners};
 use crate::until::Until;
@@ -34,8 +35,10 @@ pub(crate) struct Asking<M: Machine> {
 /// What shards ask each other's coordinators.
 #[derive(Debug)]
 pub(crate) enum Ask<M: Machine> {
-    /// Each is answered as soon as that is durable.
-    Each(Vec<Asking<M>>),
+    /// A single request. The reply is sent as soon as it is durable.
+    One(Asking<M>),
+    /// Several requests, whose replies share one budget.
+    Each(Vec<Asking<M>>, ResponseBudget),
     /// May wait for long: answered at once, the reply comes by itself under this number.
     Park(u64, Asking<M>),
     /// The asker of that `Park` has gone.
@@ -56,6 +59,8 @@ impl<M: Machine> Ask<M> {
 /// What is answered to an [`Ask`].
 #[derive(Debug)]
 pub(crate) enum Answered<M: Machine> {
+    /// To `One`.
+    One(Answer<M::Reply>),
     /// To `Each`, in order.
     Each(Vec<Answer<M::Reply>>),
     /// To `All`: what each coordinator says.
@@ -67,22 +72,43 @@ pub(crate) enum Answered<M: Machine> {
 /// Those of other shards that wait here, and how to tell that one has gone.
 pub(super) type RemoteWaits = BTreeMap<(ShardId, u64), Rc<Notify>>;
 
-/// Asks the coordinators of ids; an answer for each, in order. One message goes to each owner.
+/// Sends one request to the coordinator of `id` and returns its reply.
+pub(crate) async fn ask_one<M: Hosted>(
+    broker: &Rc<Inner>,
+    reach: Reach,
+    id: &str,
+    request: M::Request,
+) -> Answer<M::Reply> {
+    let (partition, owner) = within_reach::<M>(broker, reach, id)?;
+    let ask = Asking::<M> { partition, request };
+    if owner == broker.shard {
+        return finish(broker, begin(broker, ask)).await;
+    }
+    let reply = broker.call(owner, M::request(Ask::One(ask))).await;
+    match reply.ok().and_then(M::answered) {
+        Some(Answered::One(answer)) => answer,
+        _ => Err(Trouble::NotAvailable),
+    }
+}
+
+/// Sends each request to the coordinator of its id, in one message per shard, and returns the replies in order.
+/// Replies that do not fit in `budget` are replaced by [`Trouble::ResponseTooLarge`].
 pub(crate) async fn ask<M: Hosted>(
     broker: &Rc<Inner>,
     reach: Reach,
-    asks: Vec<(Arc<str>, M::Request)>,
+    asks: impl Iterator<Item = (Arc<str>, M::Request)>,
+    budget: &ResponseBudget,
 ) -> Vec<Answer<M::Reply>> {
-    let routed = asks.into_iter().map(|(id, request)| {
+    let routed = asks.map(|(id, request)| {
         let (partition, owner) = within_reach::<M>(broker, reach, &id)?;
         Ok((owner, Asking::<M> { partition, request }))
     });
     ask_owners(routed, async |owner, asks| {
         if owner == broker.shard {
-            return Ok(answer_each(broker.clone(), asks).await);
+            return Ok(answer_each(broker.clone(), asks, budget.clone()).await);
         }
-        let reply = broker.call(owner, M::request(Ask::Each(asks))).await;
-        match reply.ok().and_then(M::answered) {
+        let request = M::request(Ask::Each(asks, budget.clone()));
+        match broker.call(owner, request).await.ok().and_then(M::answered) {
             Some(Answered::Each(answers)) => Ok(answers),
             _ => Err(Trouble::NotAvailable),
         }
@@ -227,8 +253,13 @@ where
     M::Request: Clone,
 {
     match ask {
-        Ask::Each(asks) => {
-            let answers = answer_each(broker.clone(), asks);
+        Ask::One(ask) => {
+            let (wait, broker) = (begin(broker, ask), broker.clone());
+            let answer = async move { Answered::One(finish(&broker, wait).await) };
+            return Either::Right(answer.boxed_local());
+        }
+        Ask::Each(asks, budget) => {
+            let answers = answer_each(broker.clone(), asks, budget);
             return Either::Right(answers.map(Answered::Each).boxed_local());
         }
         Ask::All(request) => {
@@ -255,18 +286,43 @@ where
     Either::Left(Answered::Done)
 }
 
-/// What the coordinators of this shard answer, in the order of the asks.
-fn answer_each<M: Hosted>(
+/// Handles a batch of requests on this shard's coordinators and returns the replies in order.
+async fn answer_each<M: Hosted>(
     broker: Rc<Inner>,
     asks: Vec<Asking<M>>,
-) -> LocalBoxFuture<'static, Vec<Answer<M::Reply>>> {
-    // All are asked before any is awaited.
-    let waits: Vec<_> = asks.into_iter().map(|ask| begin(&broker, ask)).collect();
-    async move {
-        let answers = waits.into_iter().map(|wait| finish(&broker, wait));
-        join_all(answers).await
+    budget: ResponseBudget,
+) -> Vec<Answer<M::Reply>> {
+    /// Bytes of a reply that count as one unit of work.
+    const BYTES_PER_UNIT: usize = 256;
+    let mut work = YieldBudget::default();
+    let mut handled = Vec::with_capacity(asks.len());
+    for ask in asks {
+        let mut bytes = 0;
+        let outcome = async {
+            if budget.is_exceeded() {
+                return Err(Trouble::ResponseTooLarge);
+            }
+            let wait = begin(&broker, ask)?;
+            let settled = wait.slot.settled().await;
+            bytes = settled.answer.as_ref().map_or(0, M::reply_bytes);
+            match budget.try_charge(bytes) {
+                true => Ok((Rc::clone(&wait.runtime), settled)),
+                false => Err(Trouble::ResponseTooLarge),
+            }
+        };
+        handled.push(outcome.await);
+        work.spend(1 + bytes / BYTES_PER_UNIT).await;
     }
-    .boxed_local()
+    // Waiting only now lets the records of all requests share their WAL writes.
+    let mut answers = Vec::with_capacity(handled.len());
+    for outcome in handled {
+        answers.push(match outcome {
+            Ok((runtime, settled)) => when_durable(&broker, &runtime, settled).await,
+            Err(error) => Err(error),
+        });
+        work.spend(1).await;
+    }
+    answers
 }
 
 /// What each of this shard's coordinators answers to the same question.
@@ -362,8 +418,17 @@ fn begin<M: Hosted>(broker: &Rc<Inner>, ask: Asking<M>) -> Result<Wait<M>, Troub
 async fn finish<M: Hosted>(broker: &Rc<Inner>, wait: Result<Wait<M>, Trouble>) -> Answer<M::Reply> {
     let wait = wait?;
     let settled = wait.slot.settled().await;
+    when_durable(broker, &wait.runtime, settled).await
+}
+
+/// Returns a reply once the coordinator's records that it depends on are durable.
+async fn when_durable<M: Hosted>(
+    broker: &Rc<Inner>,
+    runtime: &Runtime<M>,
+    settled: Settled<M::Reply>,
+) -> Answer<M::Reply> {
     if let Some(offset) = settled.durable {
-        let durable = Until::durable(broker, wait.runtime.partition().position(offset)).await;
+        let durable = Until::durable(broker, runtime.partition().position(offset)).await;
         durable.map_err(|_| Trouble::NotAvailable)?;
     }
     settled.answer

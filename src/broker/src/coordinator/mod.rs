@@ -33,7 +33,9 @@ use crate::partition::Partition;
 use runtime::since_start;
 use waiting::Waiting;
 
-pub(crate) use ask::{Answered, Ask, answer, ask, ask_all, ask_here, ask_parked, coordinator_of};
+pub(crate) use ask::{
+    Answered, Ask, answer, ask, ask_all, ask_here, ask_one, ask_parked, coordinator_of,
+};
 pub(crate) use internal_topic::{InternalTopic, ensure, internal_topic};
 pub(crate) use memory::CoordinatorMemory;
 #[cfg(test)]

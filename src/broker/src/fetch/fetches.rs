@@ -13,7 +13,7 @@ use bytes::Bytes;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use tailwater_shards::sync::Semaphore;
-use tailwater_shards::{ShardId, now};
+use tailwater_shards::{ShardId, YieldBudget, now};
 
 /// How many fetches of a shard may be forwarded to their sessions' shards at once: each may park
 /// there, and hold its credit as long. One more is told that its session is not found, so its
@@ -80,12 +80,15 @@ pub(crate) async fn fetch(
         let held = broker.fetches.memory().reserve(bytes, lags()).await;
         return (outcome, Some(held));
     }
+    let (named, mut work) = (request.partitions.len(), YieldBudget::default());
     let scope = match Scope::open(broker, &mut request).await {
         Ok(scope) => scope,
         Err(error) => return (error.into(), None),
     };
     let terms = Terms::of(broker, reach, &request, scope.is_standing());
+    work.spend(named).await;
     let (looked, held) = find(broker, scope.interest(), &terms, lags).await;
+    work.spend(named).await;
     let changes_only = matches!(scope, Scope::Incremental(_));
     let outcome = FetchOutcome {
         error: None,

@@ -11,7 +11,7 @@ mod topic_name;
 mod topic_ref;
 
 use crate::BrokerError;
-use crate::config::ConfigEntry;
+use crate::config::Overrides;
 use std::sync::Arc;
 use uuid::Uuid;
 
@@ -59,8 +59,8 @@ pub struct CreatedTopic {
     pub partitions: i32,
     /// Always 1.
     pub replication_factor: i16,
-    /// All its configurations, without synonyms or documentation.
-    pub configs: Vec<ConfigEntry>,
+    /// The configuration values set on it; see [`Broker::created_topic_configs`](crate::Broker::created_topic_configs).
+    pub(crate) overrides: Overrides,
 }
 
 /// The outcome for one topic of CreateTopics, in the request's order.

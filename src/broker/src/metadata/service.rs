@@ -19,11 +19,19 @@ use std::rc::Rc;
 use std::sync::Arc;
 use tailwater_shards::planted::{self, Planted};
 use tailwater_shards::sync::Semaphore;
-use tailwater_shards::{ShardId, random_uuid};
+use tailwater_shards::{ShardId, aside, random_uuid};
 use uuid::Uuid;
 
 /// What is asked of the controller: a call of it. See [`Inner::control`].
-pub(crate) struct ControllerRequest(Box<Decide>);
+pub(crate) struct ControllerRequest {
+    decide: Box<Decide>,
+    /// Whether the decision runs on a worker thread, because it could delay shard 0's other work.
+    is_large: bool,
+}
+
+/// The most items (topics, configuration entries, ACLs) that a decision on shard 0 itself handles.
+const INLINE_ITEMS_MAX: usize = 64;
+
 type Decide = dyn FnOnce(&mut Controller) -> Decision<Outcomes> + Send;
 
 /// What that call has returned, unless its changes could not be made durable.
@@ -42,18 +50,32 @@ impl Inner {
         &self,
         decide: impl FnOnce(&mut Controller) -> Decision<T> + Send + 'static,
     ) -> Result<T, BrokerError> {
+        self.control_batch(1, decide).await
+    }
+
+    /// Like [`Self::control`], for a request with `items` items. A large decision runs on a worker thread, so
+    /// `decide` must not use the shard's clock or random numbers.
+    pub(crate) async fn control_batch<T: Send + 'static>(
+        &self,
+        items: usize,
+        decide: impl FnOnce(&mut Controller) -> Decision<T> + Send + 'static,
+    ) -> Result<T, BrokerError> {
         let _turn = self.changes.acquire(1).await;
-        self.control_now(decide).await
+        self.control_now(items, decide).await
     }
 
     /// The same for a caller that bounds its own requests.
     pub(crate) async fn control_now<T: Send + 'static>(
         &self,
+        items: usize,
         decide: impl FnOnce(&mut Controller) -> Decision<T> + Send + 'static,
     ) -> Result<T, BrokerError> {
-        let request = ControllerRequest(Box::new(|controller| {
-            decide(controller).map(|outcomes| Box::new(outcomes) as Outcomes)
-        }));
+        let request = ControllerRequest {
+            decide: Box::new(|controller| {
+                decide(controller).map(|outcomes| Box::new(outcomes) as Outcomes)
+            }),
+            is_large: items > INLINE_ITEMS_MAX,
+        };
         let Ok(ShardReply::Controlled(reply)) =
             self.call(ShardId(0), ShardRequest::Control(request)).await
         else {
@@ -97,9 +119,23 @@ impl ControllerService {
 pub(crate) async fn control(broker: Rc<Inner>, request: ControllerRequest) -> ControllerReply {
     let service = broker.controller.as_ref().expect("only shard 0 is asked");
     let _turn = service.turn.acquire(1).await;
-    let Decision { outcomes, changes } = request.0(&mut service.controller.borrow_mut());
-    for change in &changes {
-        broker.storage.append_metadata(change.encode());
+    let decide = |controller: &mut Controller| {
+        let decision = (request.decide)(controller);
+        let entries: Vec<_> = decision.changes.iter().map(Change::encode).collect();
+        (decision, entries)
+    };
+    let (Decision { outcomes, changes }, entries) = if request.is_large {
+        // The permit keeps other decisions out, and checkpoints see the old state until the copy replaces it.
+        let mut copy = service.controller.borrow().clone();
+        let (decided, copy) = aside(move || (decide(&mut copy), copy)).await;
+        service.controller.replace(copy);
+        decided
+    } else {
+        decide(&mut service.controller.borrow_mut())
+    };
+    // No await since the state changed: a checkpoint must never hold a change that the WAL was not given.
+    for entry in entries {
+        broker.storage.append_metadata(entry);
     }
     if !changes.is_empty() {
         let position = Position::Metadata(broker.storage.metadata_end());

@@ -1,14 +1,15 @@
 //! The owner's side of questions about offsets.
 
 use super::{EpochEnd, EpochQuery, Isolation, OffsetFound, OffsetQuery};
-use crate::BrokerError;
 use crate::broker::Inner;
 use crate::fetch::visible_end;
 use crate::partition::Partition;
 use crate::producer_state::ActiveProducer;
 use crate::until::{Position, Until};
+use crate::{BrokerError, ResponseBudget};
 use std::rc::Rc;
 use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::{YieldBudget, YieldingIterator, yield_now};
 use tailwater_storage::{TimestampHit, TopicPartition};
 
 const LATEST: i64 = -1;
@@ -32,7 +33,13 @@ pub(crate) async fn answer_list_offsets(
     queries: Vec<(TopicPartition, OffsetQuery)>,
 ) -> Vec<Result<OffsetFound, BrokerError>> {
     let mut outcomes = Vec::with_capacity(queries.len());
+    let mut work = YieldBudget::default();
     for (tp, query) in queries {
+        match query.timestamp {
+            // A search by time reads and decompresses batches, often without waiting for the disk.
+            MAX_TIMESTAMP | 0.. => yield_now().await,
+            _ => work.spend(1).await,
+        }
         let partition = broker.partitions.borrow().find(tp);
         outcomes.push(match partition {
             Ok(partition) => list_offset(&partition, isolation, query).await,
@@ -168,17 +175,26 @@ pub(crate) fn answer_log_sizes(broker: &Inner, tps: &[TopicPartition]) -> Vec<i6
     tps.iter().map(|tp| size(tp).unwrap_or(-1)).collect()
 }
 
-/// Tells which producers partitions remember.
-pub(crate) fn answer_producers(
+/// Returns the active producers of each partition, as far as they fit in `budget`.
+pub(crate) async fn answer_producers(
     broker: &Inner,
-    tps: &[TopicPartition],
+    tps: Vec<TopicPartition>,
+    budget: &ResponseBudget,
 ) -> Vec<Result<Vec<ActiveProducer>, BrokerError>> {
-    let partitions = broker.partitions.borrow();
-    let active = |tp: &TopicPartition| {
-        let partition = partitions.find(*tp)?;
+    /// The estimate for one producer in the result and in the response made from it.
+    const PRODUCER_BYTES: usize = 128;
+    let too_large = || BrokerError::PolicyViolation(ResponseBudget::EXCEEDED.to_owned());
+    let active = |tp: TopicPartition| {
+        let partition = broker.partitions.borrow().find(tp)?;
         partition.check_in_service()?;
+        if budget.is_exceeded() {
+            return Err(too_large());
+        }
         let active = partition.producers().active();
-        Ok(active)
+        let fits = budget.try_charge(active.len() * PRODUCER_BYTES);
+        fits.then_some(active).ok_or_else(too_large)
     };
-    tps.iter().map(active).collect()
+    let results = tps.into_iter().map(active);
+    let producers = |result: &Result<Vec<_>, _>| result.as_ref().map_or(0, Vec::len);
+    results.collect_weighted(producers).await
 }

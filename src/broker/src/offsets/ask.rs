@@ -5,12 +5,12 @@ use super::{
     DeleteRecords, EpochEnd, EpochQuery, Isolation, LogDir, LogDirQuery, LowWatermark, OffsetFound,
     OffsetQuery, TopicSizes,
 };
-use crate::BrokerError;
 use crate::broker::{Broker, Inner};
 use crate::messages::{ShardReply, ShardRequest};
 use crate::metadata::{MetadataImage, TopicTarget};
 use crate::producer_state::ActiveProducer;
 use crate::reach::ask_owners;
+use crate::{BrokerError, ResponseBudget};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -125,15 +125,18 @@ impl Broker {
         })
     }
 
-    /// Which producers partitions remember; an outcome for each, in order.
+    /// Returns the active producers of each partition, in order. Results that do not fit in `budget` are replaced by
+    /// [`BrokerError::PolicyViolation`].
     pub async fn producers(
         &self,
         partitions: Vec<(TopicTarget, i32)>,
+        budget: &ResponseBudget,
     ) -> Vec<Result<Vec<ActiveProducer>, BrokerError>> {
         let route = |(topic, partition)| self.route(topic, partition, ());
         ask_owners(partitions.into_iter().map(route), async |owner, asked| {
             let tps = asked.into_iter().map(|(tp, ())| tp).collect();
-            match self.inner.call(owner, ShardRequest::Producers(tps)).await {
+            let request = ShardRequest::Producers(tps, budget.clone());
+            match self.inner.call(owner, request).await {
                 Ok(ShardReply::Producers(outcomes)) => Ok(outcomes),
                 _ => Err(BrokerError::ShuttingDown),
             }

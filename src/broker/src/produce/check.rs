@@ -28,6 +28,8 @@ pub(crate) struct Refused {
     pub(crate) tells_log_start: bool,
     /// Kafka finds it in the request, before it looks at acks.
     pub(crate) before_acks: bool,
+    /// The records decompress to more than the limit that the check was given.
+    pub(crate) exceeds_limit: bool,
 }
 
 /// What Kafka finds wrong with a batch before it looks at the request's acks.
@@ -55,9 +57,13 @@ pub(crate) fn check(
     partition: i32,
     zstd_allowed: bool,
     now_ms: i64,
+    limits: Limits,
     workspace: &mut Workspace,
 ) -> Result<Checked, Refused> {
-    let rules = rules(&topic.config, zstd_allowed);
+    let rules = ValidationRules {
+        limits,
+        ..rules(&topic.config, zstd_allowed)
+    };
 
     let refuse = |error: &RecordError| refusal(error, topic, partition, &rules);
     let validated = validate(&batch, &rules, now_ms, workspace).map_err(|error| refuse(&error))?;
@@ -170,6 +176,7 @@ fn refusal(error: &RecordError, topic: &Topic, partition: i32, rules: &Validatio
         }),
         tells_log_start,
         before_acks,
+        exceeds_limit: matches!(error, RecordError::DecompressedTooLarge { .. }),
     }
 }
 

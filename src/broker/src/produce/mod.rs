@@ -2,6 +2,7 @@
 
 mod append;
 mod check;
+mod check_budget;
 mod part;
 mod submit;
 

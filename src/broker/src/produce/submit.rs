@@ -1,12 +1,13 @@
 //! The connection's side of a produce: check, hand over to the owners, gather.
 
 use super::append::{Share, append_now, has_room};
-use super::check::{check, refusal_before_acks};
+use super::check::{Checked, Refused, check, refusal_before_acks};
+use super::check_budget::{Attempt, CheckBudget};
 use super::part::{OpenPart, Part};
 use super::{PartOutcome, ProduceRefusal, ProduceTerms, ProduceTimes, transactional};
 use crate::broker::Inner;
 use crate::messages::{ShardReply, ShardRequest};
-use crate::metadata::TopicTarget;
+use crate::metadata::{MetadataImage, Topic, TopicTarget};
 use crate::partition::Acks;
 use crate::reach::Reach;
 use crate::until::Until;
@@ -16,7 +17,8 @@ use futures_util::future::{FutureExt, LocalBoxFuture};
 use std::future::{poll_fn, ready};
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
-use tailwater_shards::{PendingReply, ShardId, now, spawn, wall_clock_ms};
+use tailwater_record::{Limits, Workspace};
+use tailwater_shards::{PendingReply, ShardId, now, offload, spawn, wall_clock_ms, yield_now};
 use tailwater_storage::TopicPartition;
 
 /// One Produce request, from its batches to their outcomes. It stays where its caller keeps it, who
@@ -35,6 +37,16 @@ pub struct Produce {
     until: Until,
     /// The shares of the other parts.
     away: Parts<(ShardId, ShareBack)>,
+    budget: CheckBudget,
+    /// Batches that did not fit in the first slice of validation. They follow `all.parts` in the request.
+    deferred: Vec<UncheckedBatch>,
+}
+
+/// A batch that has not been validated yet.
+struct UncheckedBatch {
+    topic: TopicTarget,
+    partition: i32,
+    records: Bytes,
 }
 
 /// A share on its way back.
@@ -68,6 +80,8 @@ impl Produce {
             all: Share::new(acks, terms.timeout),
             until: Until::new(broker),
             away: Parts::new(),
+            budget: CheckBudget::default(),
+            deferred: Vec::new(),
             terms,
             reach,
         }
@@ -76,11 +90,14 @@ impl Produce {
     /// Checks what the request has for one partition: exactly one batch, or it is refused.
     #[inline]
     pub fn add(&mut self, topic: TopicTarget, partition: i32, records: Bytes) {
-        let part = match self.check(topic, partition, records) {
-            Ok(open) => Part::Open(open),
-            Err(refusal) => Part::Done(Err(refusal)),
+        let batch = UncheckedBatch {
+            topic,
+            partition,
+            records,
         };
-        self.all.parts.push(part);
+        if !self.deferred.is_empty() || !self.try_check(&batch, Attempt::Usual) {
+            self.deferred.push(batch);
+        }
     }
 
     /// [`Self::submit`], if that has nothing to wait for or to send. `false`: nothing was done.
@@ -88,7 +105,7 @@ impl Produce {
         let broker = &self.until.broker;
         let is_plain =
             |part: &OpenPart| part.owner == broker.shard && part.transactional_producer().is_none();
-        let at_once = self.all.open().all(is_plain) && has_room(broker);
+        let at_once = self.deferred.is_empty() && self.all.open().all(is_plain) && has_room(broker);
         if at_once {
             self.append_here(self.now_ms);
         }
@@ -99,6 +116,9 @@ impl Produce {
     /// a transaction's coordinator and for room in the mesh. One message goes to each other owner.
     pub async fn submit(&mut self) {
         let broker = Rc::clone(&self.until.broker);
+        if !self.deferred.is_empty() {
+            Box::pin(self.check_deferred()).await;
+        }
         if self
             .all
             .open()
@@ -179,20 +199,101 @@ impl Produce {
         self.away.push((broker.shard, ShareBack::Queued(back)));
     }
 
+    /// Validates the deferred batches in order, yielding between slices.
+    async fn check_deferred(&mut self) {
+        'batches: for batch in std::mem::take(&mut self.deferred) {
+            if self.try_check(&batch, Attempt::Usual) {
+                continue;
+            }
+            for attempt in [Attempt::Usual, Attempt::WholeSlice] {
+                yield_now().await;
+                self.budget.next_slice();
+                if self.try_check(&batch, attempt) {
+                    continue 'batches;
+                }
+            }
+            self.check_on_worker_thread(batch).await;
+        }
+    }
+
+    /// Validates `batch` and adds its part. Returns false, and adds nothing, if that takes more work than `attempt`
+    /// gets of the current slice.
     #[inline]
-    fn check(
+    fn try_check(&mut self, batch: &UncheckedBatch, attempt: Attempt) -> bool {
+        let broker = Rc::clone(&self.until.broker);
+        let image = broker.image.borrow();
+        let topic = match self.writable_topic(&image, batch) {
+            Ok(topic) => topic,
+            Err(rejection) => {
+                self.all.parts.push(Part::Done(Err(rejection)));
+                return true;
+            }
+        };
+        let Some(limits) = self.budget.reserve(&batch.records, &topic.config, attempt) else {
+            return false;
+        };
+        let checked = check(
+            batch.records.clone(),
+            topic,
+            batch.partition,
+            self.terms.zstd_allowed,
+            self.now_ms,
+            limits,
+            &mut broker.workspace.borrow_mut(),
+        );
+        if checked.as_ref().is_err_and(|refused| refused.exceeds_limit) {
+            return false;
+        }
+        let tp = TopicPartition::new(topic.id, batch.partition);
+        self.add_checked(tp, batch.records.len(), checked);
+        true
+    }
+
+    /// Validates `batch` with the full decompression limits, off the shard, and adds its part.
+    async fn check_on_worker_thread(&mut self, batch: UncheckedBatch) {
+        let image = self.until.broker.image();
+        let topic = match self.writable_topic(&image, &batch) {
+            Ok(topic) => topic.clone(),
+            Err(rejection) => return self.all.parts.push(Part::Done(Err(rejection))),
+        };
+        let tp = TopicPartition::new(topic.id, batch.partition);
+        let (bytes, zstd_allowed, now_ms) =
+            (batch.records.len(), self.terms.zstd_allowed, self.now_ms);
+        let checked = offload(move || {
+            let (limits, workspace) = (Limits::default(), &mut Workspace::new());
+            check(
+                batch.records,
+                &topic,
+                batch.partition,
+                zstd_allowed,
+                now_ms,
+                limits,
+                workspace,
+            )
+        });
+        let checked = checked.await;
+        self.add_checked(tp, bytes, checked);
+    }
+
+    /// Returns the topic of `batch` if the request may write to that partition here.
+    #[inline]
+    fn writable_topic<'a>(
         &self,
-        topic: TopicTarget,
-        index: i32,
-        records: Bytes,
-    ) -> Result<OpenPart, Box<ProduceRefusal>> {
+        image: &'a MetadataImage,
+        batch: &UncheckedBatch,
+    ) -> Result<&'a Topic, Box<ProduceRefusal>> {
         let broker = &self.until.broker;
         let (acks, zstd_allowed) = (self.terms.acks, self.terms.zstd_allowed);
-        let image = broker.image.borrow();
-        let topic = image.topic_with(topic, index)?;
-        let workspace = &mut broker.workspace.borrow_mut();
+        let topic = image.topic_with(batch.topic, batch.partition)?;
         if acks_of(acks).is_none() {
-            let before = refusal_before_acks(&records, topic, index, zstd_allowed, workspace);
+            let workspace = &mut broker.workspace.borrow_mut();
+            let before = refusal_before_acks(
+                &batch.records,
+                topic,
+                batch.partition,
+                zstd_allowed,
+                workspace,
+            );
             return Err(before.unwrap_or(BrokerError::InvalidRequiredAcks { acks }.into()));
         }
         if topic.is_internal() && !self.terms.internal_allowed {
@@ -200,21 +301,32 @@ impl Produce {
             return Err(BrokerError::InvalidTopic(sentence).into());
         }
         topic.check_own()?;
-        let tp = TopicPartition::new(topic.id, index);
+        let tp = TopicPartition::new(topic.id, batch.partition);
         if !self.reach.covers_partition(broker, tp) {
             return Err(BrokerError::NotLeaderOrFollower.into());
         }
-        let batch = match check(records, topic, index, zstd_allowed, self.now_ms, workspace) {
-            Ok(checked) => Ok(checked),
-            Err(refused) if refused.tells_log_start => Err(refused.refusal),
-            Err(refused) => return Err(refused.refusal),
-        };
-        Ok(OpenPart {
-            owner: broker.owner(tp),
-            tp,
-            transaction: None,
-            batch,
-        })
+        if self.budget.is_out_of_memory() {
+            return Err(BrokerError::RequestTimedOut.into());
+        }
+        Ok(topic)
+    }
+
+    /// Adds the part for a batch that had `bytes` bytes in the request.
+    #[inline]
+    fn add_checked(&mut self, tp: TopicPartition, bytes: usize, checked: Result<Checked, Refused>) {
+        match &checked {
+            Ok(checked) => self.budget.add_batch(bytes, checked.batch.len()),
+            Err(refused) => self.budget.add_rejection(&refused.refusal),
+        }
+        self.all.parts.push(match checked {
+            Err(refused) if !refused.tells_log_start => Part::Done(Err(refused.refusal)),
+            checked => Part::Open(OpenPart {
+                owner: self.until.broker.owner(tp),
+                tp,
+                transaction: None,
+                batch: checked.map_err(|refused| refused.refusal),
+            }),
+        });
     }
 }
 

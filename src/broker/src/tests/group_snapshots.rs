@@ -92,7 +92,8 @@ fn a_load_after_a_hundred_thousand_commits_reads_little() {
                 let request = commit(&group, -1, "", round * 1_000 + at);
                 (Arc::from(group), request)
             });
-            for answer in broker.ask_groups(asks.collect()).await {
+            let budget = crate::ResponseBudget::new(1 << 20);
+            for answer in broker.ask_groups(asks, &budget).await {
                 assert_eq!(answer, Ok(Reply::Committed(vec![Ok(())])));
             }
         }

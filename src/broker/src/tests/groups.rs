@@ -73,8 +73,7 @@ pub(super) async fn ask(
     request: Request,
 ) -> Result<Reply, GroupError> {
     loop {
-        let asks = vec![(Arc::from(group), request.clone())];
-        match broker.ask_groups(asks).await.pop().unwrap() {
+        match broker.ask_group(Arc::from(group), request.clone()).await {
             Err(GroupError::CoordinatorLoadInProgress) => sleep(Duration::from_millis(1)).await,
             answer => return answer,
         }

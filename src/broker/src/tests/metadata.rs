@@ -221,7 +221,7 @@ fn a_changed_configuration_holds_at_once_and_after_a_restart() {
             assert_eq!(refusal.error.code(), code::MESSAGE_TOO_LARGE);
             let query = ConfigQuery {
                 resource: on_topic("t"),
-                names: Some(vec!["max.message.bytes".to_owned()]),
+                names: Some(["max.message.bytes".to_owned()].into()),
             };
             let described = machine.on(shard, move |broker| async move {
                 broker.describe_configs(vec![query], false, false)
@@ -251,7 +251,7 @@ fn what_has_no_effect_is_kept_over_restarts_and_one_replica_is_enough() {
         machine.produce(1, "t", 0, -1, batch(&["x"])).unwrap();
         let query = ConfigQuery {
             resource: on_topic("t"),
-            names: Some(kept.map(|(name, _)| name.to_owned()).to_vec()),
+            names: Some(kept.map(|(name, _)| name.to_owned()).into()),
         };
         let described = machine.on(1, move |broker| async move {
             broker.describe_configs(vec![query], false, false)

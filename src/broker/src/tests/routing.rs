@@ -69,7 +69,8 @@ async fn ask_all_groups(broker: &Broker) -> Vec<Result<(), GroupError>> {
         let request = Request::Describe(group.clone());
         (group, request)
     });
-    let answers = broker.ask_groups(asks.collect()).await;
+    let budget = crate::ResponseBudget::new(1 << 20);
+    let answers = broker.ask_groups(asks, &budget).await;
     answers.into_iter().map(|answer| answer.map(drop)).collect()
 }
 

@@ -125,10 +125,7 @@ impl Producer {
     pub(super) fn state(&self, machine: &mut Machine) -> State {
         let id = self.id.clone();
         let described = machine.on(0, move |broker| async move {
-            let described = patiently(async || {
-                let described = broker.describe_transactions(vec![id.clone()]);
-                described.await.remove(0)
-            });
+            let described = patiently(async || broker.describe_transaction(id.clone()).await);
             described.await
         });
         described.unwrap().state
@@ -230,7 +227,8 @@ fn markers_repeated_after_a_restart_change_nothing() {
     machine.restart_after_kill(2);
     let producers = machine.on(0, |broker| async move {
         let topic = broker.image().resolve_name("t");
-        broker.producers(vec![(topic, 0)]).await.remove(0)
+        let budget = crate::ResponseBudget::new(1 << 20);
+        broker.producers(vec![(topic, 0)], &budget).await.remove(0)
     });
     let known = producers.unwrap().remove(0);
     assert_eq!((known.producer_id, known.epoch), (producer_id, epoch + 1));

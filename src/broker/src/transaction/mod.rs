@@ -14,23 +14,23 @@ use std::sync::Arc;
 
 use tailwater_coordinator::Trouble;
 use tailwater_record::EndMarker;
-use tailwater_shards::ShardId;
 use tailwater_shards::planted::{self, Planted};
+use tailwater_shards::{ShardId, YieldBudget};
 use tailwater_storage::TopicPartition;
 use tailwater_transaction::{
     Added, EndTransaction, Init, Reply, Request, TransactionConfig, Transactions,
 };
 
-use crate::BrokerError;
 use crate::broker::{Broker, Inner};
 use crate::coordinator::{
-    self, Answered, Ask, Coordinators, Hosted, InternalTopic, Runtime, ask, ask_all, ask_parked,
-    coordinator_of,
+    self, Answered, Ask, Coordinators, Hosted, InternalTopic, Runtime, ask, ask_all, ask_one,
+    ask_parked, coordinator_of,
 };
 use crate::messages::{ShardReply, ShardRequest};
 use crate::metadata::TRANSACTIONS_TOPIC;
 use crate::producer_ids::fresh_producer_id;
 use crate::producer_state::TransactionEnd;
+use crate::{BrokerError, ResponseBudget};
 
 pub use crate::producer_state::ActiveProducer;
 pub(crate) use end::{Ending, end_here, end_in};
@@ -87,6 +87,9 @@ impl Hosted for Transactions {
     }
 }
 
+/// Markers of a WriteTxnMarkers request that are appended without yielding.
+const MARKERS_PER_STEP: usize = 512;
+
 type Answer<T> = Result<T, TransactionError>;
 
 fn foreign(reply: &Reply) -> ! {
@@ -97,6 +100,13 @@ fn foreign(reply: &Reply) -> ! {
 fn added(reply: Reply) -> Answer<Added> {
     match reply {
         Reply::Added(result) => result,
+        other => foreign(&other),
+    }
+}
+
+fn described(reply: Result<Reply, Trouble>) -> Answer<Described> {
+    match reply? {
+        Reply::Described(result) => result,
         other => foreign(&other),
     }
 }
@@ -146,7 +156,7 @@ impl Broker {
         expected: Option<(i64, i16)>,
     ) -> Result<(i64, i16), TransactionError> {
         if planted::is(Planted::ZombieNotFenced)
-            && let Some(Ok(known)) = self.describe_transactions(vec![id.clone()]).await.pop()
+            && let Ok(known) = self.describe_transaction(id.clone()).await
             && known.state == State::Ongoing
         {
             return Ok((known.producer_id, known.epoch + 1));
@@ -197,16 +207,21 @@ impl Broker {
         ask_parked::<Transactions>(&self.inner, self.reach, id, request, || {}).await
     }
 
-    /// Describes transactional ids; an answer for each, in order.
-    pub async fn describe_transactions(&self, ids: Vec<Arc<str>>) -> Vec<Answer<Described>> {
-        let asks = ids
-            .into_iter()
-            .map(|id| (id.clone(), Request::Describe(id)));
-        let answers = ask::<Transactions>(&self.inner, self.reach, asks.collect()).await;
-        let described = |answer: Result<Reply, Trouble>| match answer? {
-            Reply::Described(result) => result,
-            other => foreign(&other),
-        };
+    /// Describes one transactional id.
+    pub async fn describe_transaction(&self, id: Arc<str>) -> Answer<Described> {
+        let request = Request::Describe(id.clone());
+        described(ask_one::<Transactions>(&self.inner, self.reach, &id, request).await)
+    }
+
+    /// Describes transactional ids, in order. Results that do not fit in `budget` are replaced by
+    /// [`TransactionError::LimitReached`].
+    pub async fn describe_transactions(
+        &self,
+        ids: impl Iterator<Item = Arc<str>>,
+        budget: &ResponseBudget,
+    ) -> Vec<Answer<Described>> {
+        let asks = ids.map(|id| (id.clone(), Request::Describe(id)));
+        let answers = ask::<Transactions>(&self.inner, self.reach, asks, budget).await;
         answers.into_iter().map(described).collect()
     }
 
@@ -229,7 +244,7 @@ impl Broker {
             has.then(|| TopicPartition::new(topic.id, *partition))
         };
         let tps: Vec<_> = end.partitions.iter().map(tp_of).collect();
-        let ending = Ending {
+        let ending = |tps: &[TopicPartition]| Ending {
             end: TransactionEnd {
                 producer_id: end.producer_id,
                 epoch: end.epoch,
@@ -240,9 +255,15 @@ impl Broker {
                 token: 0,
             },
             version: end.version,
-            tps: tps.iter().flatten().copied().collect(),
+            tps: tps.to_vec(),
         };
-        let mut ended = end_in(&self.inner, ending).await.into_iter();
+        let known: Vec<_> = tps.iter().flatten().copied().collect();
+        let (mut ended, mut work) = (Vec::new(), YieldBudget::default());
+        for some in known.chunks(MARKERS_PER_STEP) {
+            ended.extend(end_in(&self.inner, ending(some)).await);
+            work.spend(some.len()).await;
+        }
+        let mut ended = ended.into_iter();
         let outcome = |tp: &Option<TopicPartition>| match tp {
             Some(_) => ended.next().expect("each partition has an outcome"),
             None => Err(BrokerError::UnknownTopicOrPartition),

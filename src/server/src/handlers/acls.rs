@@ -9,6 +9,7 @@ use tailwater_broker::error_code::{
 use tailwater_security::{
     Acl, AclFilter, Is, NamePattern, Numbered, Operation, Permission, ResourceType, Wanted,
 };
+use tailwater_shards::{YieldBudget, YieldingIterator};
 use tailwater_wire::Response;
 use tailwater_wire::messages::create_acls_request::AclCreation;
 use tailwater_wire::messages::create_acls_response::AclCreationResult;
@@ -46,7 +47,7 @@ fn refusal(shard: &Shard, context: &RequestContext, operation: Operation) -> Opt
     }
 }
 
-pub(crate) fn describe(
+pub(crate) async fn describe(
     shard: &Shard,
     context: &RequestContext,
     request: DescribeAclsRequest,
@@ -77,7 +78,13 @@ pub(crate) fn describe(
         return refused(UNKNOWN);
     };
     let mut resources: BTreeMap<_, Vec<AclDescription>> = BTreeMap::new();
-    for acl in shard.broker.image().security().acls.matching(&filter) {
+    let image = shard.broker.image();
+    let mut work = YieldBudget::default();
+    for acl in image.security().acls.iter() {
+        work.spend(1).await;
+        if !filter.matches(&acl) {
+            continue;
+        }
         let described = AclDescription::default()
             .with_principal(text(&*acl.principal))
             .with_host(text(&*acl.host))
@@ -95,7 +102,7 @@ pub(crate) fn describe(
                 .with_resource_name(text(&*name))
                 .with_acls(acls)
         });
-    Response::DescribeAcls(response.with_resources(resources.collect()))
+    Response::DescribeAcls(response.with_resources(resources.collect_yielding().await))
 }
 
 /// None for values that Kafka does not know either.
@@ -130,7 +137,12 @@ pub(crate) async fn create(
             request.creations.len()
         ]);
     }
-    let read: Vec<Result<Acl, String>> = request.creations.iter().map(read_acl).collect();
+    let read: Vec<Result<Acl, String>> = request
+        .creations
+        .iter()
+        .map(read_acl)
+        .collect_yielding()
+        .await;
     let acls = read.iter().filter_map(|acl| acl.as_ref().ok()).cloned();
     let outcome = match shard.broker.create_acls(acls.collect()).await {
         Ok(()) => (NONE, String::new()),
@@ -140,7 +152,7 @@ pub(crate) async fn create(
         Ok(_) => result(outcome.0, outcome.1.clone()),
         Err(sentence) => result(INVALID_REQUEST, sentence),
     });
-    response(results.collect())
+    response(results.collect_yielding().await)
 }
 
 /// Kafka's checks, in its order and words.
@@ -199,7 +211,12 @@ pub(crate) async fn delete(
     if let Some((code, sentence)) = refusal(shard, context, Operation::Alter) {
         return response(vec![refused(code, sentence); request.filters.len()]);
     }
-    let read: Vec<Option<AclFilter>> = request.filters.iter().map(read_filter).collect();
+    let read: Vec<Option<AclFilter>> = request
+        .filters
+        .iter()
+        .map(read_filter)
+        .collect_yielding()
+        .await;
     let filters = read.iter().flatten().cloned().collect();
     let mut deleted = match shard.broker.delete_acls(filters).await {
         Ok(deleted) => deleted.into_iter(),
@@ -215,7 +232,11 @@ pub(crate) async fn delete(
             DeleteAclsFilterResult::default().with_matching_acls(gone.map(matching).collect())
         }
     });
-    response(results.collect())
+    response(
+        results
+            .collect_weighted(|result| result.matching_acls.len())
+            .await,
+    )
 }
 
 fn matching(acl: Acl) -> DeleteAclsMatchingAcl {

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use futures_util::future::join_all;
 use tailwater_broker::error_code::{
     CLUSTER_AUTHORIZATION_FAILED, NONE, OPERATION_NOT_ATTEMPTED, TOPIC_AUTHORIZATION_FAILED,
     TRANSACTIONAL_ID_AUTHORIZATION_FAILED, UNKNOWN_TOPIC_OR_PARTITION,
@@ -19,6 +18,7 @@ use tailwater_wire::messages::add_partitions_to_txn_response::{
 };
 use tailwater_wire::messages::{AddPartitionsToTxnRequest, AddPartitionsToTxnResponse, TopicName};
 
+use super::common::join_in_chunks;
 use super::transactions::{code, partitions_of, transaction_version};
 use crate::router::RequestContext;
 use crate::security::Authorizer;
@@ -48,7 +48,7 @@ pub(crate) async fn handle(
                 .with_transactional_id(transaction.transactional_id.clone())
                 .with_topic_results(one(shard, authorizer, version, transaction).await)
         });
-        response.with_results_by_transaction(join_all(results).await)
+        response.with_results_by_transaction(join_in_chunks(results).await)
     } else {
         let transaction = AddPartitionsToTxnTransaction::default()
             .with_transactional_id(request.v3_and_below_transactional_id)

@@ -4,6 +4,7 @@
 use tailwater_broker::code_of;
 use tailwater_broker::config::{Alteration, ConfigChange, ConfigOutcome};
 use tailwater_security::Operation;
+use tailwater_shards::{YieldBudget, YieldingIterator};
 use tailwater_wire::Response;
 use tailwater_wire::messages::{
     AlterConfigsRequest, AlterConfigsResponse, IncrementalAlterConfigsRequest,
@@ -36,7 +37,9 @@ pub(crate) async fn replace(
             .with_resource_type(resource.kind.number())
             .with_resource_name(text(resource.name))
     });
-    Response::AlterConfigs(AlterConfigsResponse::default().with_responses(responses.collect()))
+    Response::AlterConfigs(
+        AlterConfigsResponse::default().with_responses(responses.collect_yielding().await),
+    )
 }
 
 pub(crate) async fn change(
@@ -63,7 +66,7 @@ pub(crate) async fn change(
             .with_resource_name(text(resource.name))
     });
     let response = IncrementalAlterConfigsResponse::default();
-    Response::IncrementalAlterConfigs(response.with_responses(responses.collect()))
+    Response::IncrementalAlterConfigs(response.with_responses(responses.collect_yielding().await))
 }
 
 /// Makes the changes that the client may make, unless they name a keystore that is no good.
@@ -75,7 +78,9 @@ async fn alter(
 ) -> impl Iterator<Item = ConfigOutcome> {
     let authorizer = context.authorizer(shard);
     let (mut allowed, mut denied) = (Vec::new(), Vec::new());
+    let mut work = YieldBudget::default();
     for change in changes {
+        work.spend(1 + change.alteration.values().len()).await;
         let refusal = match config_refusal(&authorizer, Operation::AlterConfigs, &change.resource) {
             None => upkeep::check(shard, change.alteration.values()).await.err(),
             refusal => refusal,

@@ -7,6 +7,7 @@ use tailwater_broker::error_code::{
     CLUSTER_AUTHORIZATION_FAILED, INVALID_REQUEST, NONE, UNSUPPORTED_VERSION,
 };
 use tailwater_security::{Entity, EntityName, Operation};
+use tailwater_shards::YieldingIterator;
 use tailwater_wire::messages::alter_client_quotas_request::EntityData as AlteredPart;
 use tailwater_wire::messages::alter_client_quotas_response::{
     EntityData as AnsweredPart, EntryData as AlteredEntry,
@@ -44,7 +45,7 @@ fn told(name: &EntityName) -> Option<StrBytes> {
     }
 }
 
-pub(crate) fn describe(
+pub(crate) async fn describe(
     shard: &Shard,
     context: &RequestContext,
     request: DescribeClientQuotasRequest,
@@ -66,7 +67,10 @@ pub(crate) fn describe(
     }
     let image = shard.broker.image();
     let all = image.security().quotas.iter();
-    let picked = all.filter(|(entity, _)| picks(&request, entity));
+    let picked = all
+        .filter_yielding(|(entity, _)| picks(&request, entity))
+        .await
+        .into_iter();
     let entries = picked.map(|(entity, quotas)| {
         let parts = parts(entity).map(|(kind, name)| {
             DescribedPart::default()
@@ -83,7 +87,7 @@ pub(crate) fn describe(
             .with_values(values.collect())
     });
     let response = DescribeClientQuotasResponse::default();
-    Response::DescribeClientQuotas(response.with_entries(Some(entries.collect())))
+    Response::DescribeClientQuotas(response.with_entries(Some(entries.collect_yielding().await)))
 }
 
 /// Kafka's numbers of what a component is to match.
@@ -183,7 +187,8 @@ pub(crate) async fn alter(
             alterations.push((entity, ops.collect()));
             Ok(())
         })
-        .collect();
+        .collect_yielding()
+        .await;
     let validate_only = request.validate_only;
     let altered = match alterations.is_empty() {
         true => Ok(Vec::new()),
@@ -213,7 +218,7 @@ pub(crate) async fn alter(
             .with_entity(entity.collect())
     });
     let response = AlterClientQuotasResponse::default();
-    Response::AlterClientQuotas(response.with_entries(entries.collect()))
+    Response::AlterClientQuotas(response.with_entries(entries.collect_yielding().await))
 }
 
 /// Kafka's checks, in its order and words.

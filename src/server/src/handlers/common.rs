@@ -4,11 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tailwater_broker::BrokerError;
 use tailwater_broker::config::{ConfigResource, ResourceKind};
 use tailwater_broker::metadata::{Topic, TopicKey};
 use tailwater_broker::offsets::Isolation;
 use tailwater_security::Operation;
+use tailwater_shards::{YieldBudget, YieldingIterator};
 use tailwater_wire::messages::{BrokerId, TopicName};
 use tailwater_wire::produce::CurrentLeader;
 use tailwater_wire::{NodeEndpoint, StrBytes, TopicRef};
@@ -95,10 +97,25 @@ pub(super) fn endpoints<'a>(
         .collect()
 }
 
-/// Those that occur more than once.
-pub(super) fn duplicates<T: Ord + Clone>(items: impl Iterator<Item = T>) -> BTreeSet<T> {
+/// Runs `futures` a few at a time, so that their number does not multiply memory, and returns their results in order.
+pub(super) async fn join_in_chunks<F: Future>(futures: impl Iterator<Item = F>) -> Vec<F::Output> {
+    const CONCURRENT_MAX: usize = 64;
+    let (mut futures, mut results) = (futures.peekable(), Vec::new());
+    let mut work = YieldBudget::default();
+    while futures.peek().is_some() {
+        results.extend(join_all(futures.by_ref().take(CONCURRENT_MAX)).await);
+        work.spend(CONCURRENT_MAX).await;
+    }
+    results
+}
+
+/// Returns the items that occur more than once.
+pub(super) async fn duplicates<T: Ord + Clone>(items: impl Iterator<Item = T>) -> BTreeSet<T> {
     let mut seen = BTreeSet::new();
-    items.filter(|item| !seen.insert(item.clone())).collect()
+    let repeated = items
+        .filter_yielding(|item| !seen.insert(item.clone()))
+        .await;
+    repeated.into_iter().collect_yielding().await
 }
 
 /// Why the configurations of a resource are none of the client's business.

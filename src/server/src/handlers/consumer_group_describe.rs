@@ -4,6 +4,7 @@ use tailwater_group::{
     ConsumerDescription, ConsumerMember, GroupError, Reply, Request, TopicAssignment,
 };
 use tailwater_security::{Operation, ResourceType};
+use tailwater_shards::YieldingIterator;
 use tailwater_wire::Response;
 use tailwater_wire::messages::consumer_group_describe_response::{
     Assignment, DescribedGroup, Member, TopicPartitions,
@@ -31,11 +32,12 @@ pub(crate) async fn handle(
     request: ConsumerGroupDescribeRequest,
 ) -> Response {
     let authorizer = context.authorizer(shard);
-    let (groups, denied): (Vec<_>, Vec<_>) = request
+    let (groups, denied) = request
         .group_ids
         .into_iter()
-        .partition(|group| authorizer.may_group(Operation::Describe, group));
-    let answers = ask_each(shard, groups, Request::ConsumerDescribe).await;
+        .partition_yielding(|group| authorizer.may_group(Operation::Describe, group))
+        .await;
+    let answers = ask_each(shard, context, groups, Request::ConsumerDescribe).await;
     let groups = answers.map(|(id, answer)| {
         let operations = match request.include_authorized_operations {
             true => authorizer.operations(ResourceType::Group, &id),
@@ -54,8 +56,18 @@ pub(crate) async fn handle(
     });
     let denied = denied.into_iter();
     let denied = denied.map(|id| failed(id, &GroupError::Denied).with_error_message(None));
-    let groups = denied.chain(groups).collect();
+    let groups = denied.chain(groups).collect_weighted(entries).await;
     Response::ConsumerGroupDescribe(ConsumerGroupDescribeResponse::default().with_groups(groups))
+}
+
+/// Counts the members and topics in the description of a group.
+fn entries(group: &DescribedGroup) -> usize {
+    let topics = |member: &Member| {
+        member.subscribed_topic_names.len()
+            + member.assignment.topic_partitions.len()
+            + member.target_assignment.topic_partitions.len()
+    };
+    group.members.iter().map(|member| 1 + topics(member)).sum()
 }
 
 /// Whether the client may know of each topic that the group's members have.

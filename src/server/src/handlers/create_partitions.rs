@@ -4,6 +4,7 @@ use tailwater_broker::error_code::THROTTLING_QUOTA_EXCEEDED;
 use tailwater_broker::metadata::CreatePartitions;
 use tailwater_broker::{BrokerError, code_of};
 use tailwater_security::Operation;
+use tailwater_shards::YieldingIterator;
 use tailwater_wire::Response;
 use tailwater_wire::messages::create_partitions_request::CreatePartitionsTopic;
 use tailwater_wire::messages::create_partitions_response::CreatePartitionsTopicResult;
@@ -19,23 +20,27 @@ pub(crate) async fn handle(
     request: CreatePartitionsRequest,
 ) -> Response {
     let authorizer = context.authorizer(shard);
-    let (allowed, denied): (Vec<_>, Vec<_>) = request
+    let (allowed, denied) = request
         .topics
         .into_iter()
-        .partition(|topic| authorizer.may_topic(Operation::Alter, &topic.name));
+        .partition_yielding(|topic| authorizer.may_topic(Operation::Alter, &topic.name))
+        .await;
     let image = shard.broker.image();
-    let (allowed, late): (Vec<_>, Vec<_>) = allowed.into_iter().partition(|topic| {
-        let there = image.topic(&topic.name).map_or(0, |topic| topic.partitions);
-        let more = usize::try_from(topic.count.saturating_sub(there)).unwrap_or(0);
-        request.validate_only || context.may_mutate(shard, more)
-    });
+    let (allowed, late) = allowed
+        .into_iter()
+        .partition_yielding(|topic| {
+            let there = image.topic(&topic.name).map_or(0, |topic| topic.partitions);
+            let more = usize::try_from(topic.count.saturating_sub(there)).unwrap_or(0);
+            request.validate_only || context.may_mutate(shard, more)
+        })
+        .await;
     let late = late.into_iter().map(|topic| {
         CreatePartitionsTopicResult::default()
             .with_name(topic.name)
             .with_error_code(THROTTLING_QUOTA_EXCEEDED)
             .with_error_message(Some(text(QUOTA_EXCEEDED)))
     });
-    let topics = allowed.into_iter().map(translate).collect();
+    let topics = allowed.into_iter().map(translate).collect_yielding().await;
     let timeout = milliseconds(request.timeout_ms);
     let outcomes = shard
         .broker
@@ -55,7 +60,8 @@ pub(crate) async fn handle(
             })
     });
     Response::CreatePartitions(
-        CreatePartitionsResponse::default().with_results(results.chain(late).collect()),
+        CreatePartitionsResponse::default()
+            .with_results(results.chain(late).collect_yielding().await),
     )
 }
 

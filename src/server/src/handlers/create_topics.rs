@@ -1,9 +1,13 @@
 //! CreateTopics.
 
-use tailwater_broker::BrokerError;
-use tailwater_broker::error_code::{THROTTLING_QUOTA_EXCEEDED, TOPIC_AUTHORIZATION_FAILED};
+use tailwater_broker::config::ConfigEntry;
+use tailwater_broker::error_code::{
+    POLICY_VIOLATION, THROTTLING_QUOTA_EXCEEDED, TOPIC_AUTHORIZATION_FAILED,
+};
 use tailwater_broker::metadata::{CreateTopic, CreatedTopic};
+use tailwater_broker::{BrokerError, ResponseBudget};
 use tailwater_security::{Operation, ResourceType};
+use tailwater_shards::YieldingIterator;
 use tailwater_wire::Response;
 use tailwater_wire::messages::create_topics_request::CreatableTopic;
 use tailwater_wire::messages::create_topics_response::{
@@ -24,20 +28,28 @@ pub(crate) async fn handle(
     request: CreateTopicsRequest,
 ) -> Response {
     let authorizer = context.authorizer(shard);
-    let (allowed, denied): (Vec<_>, Vec<_>) = request
+    let (allowed, denied) = request
         .topics
         .into_iter()
-        .partition(|topic| authorizer.may_topic_of_cluster(Operation::Create, &topic.name));
+        .partition_yielding(|topic| authorizer.may_topic_of_cluster(Operation::Create, &topic.name))
+        .await;
     let default = shard.broker.image().settings().num_partitions;
-    let (allowed, late): (Vec<_>, Vec<_>) = allowed.into_iter().partition(|topic| {
-        let wanted = match (topic.num_partitions, topic.assignments.len()) {
-            (-1, 0) => default,
-            (-1, assigned) => i32::try_from(assigned).unwrap_or(i32::MAX),
-            (wanted, _) => wanted,
-        };
-        request.validate_only || context.may_mutate(shard, usize::try_from(wanted).unwrap_or(0))
-    });
-    let topics = allowed.into_iter().map(translate).collect();
+    let (allowed, late) = allowed
+        .into_iter()
+        .partition_yielding(|topic| {
+            let wanted = match (topic.num_partitions, topic.assignments.len()) {
+                (-1, 0) => default,
+                (-1, assigned) => i32::try_from(assigned).unwrap_or(i32::MAX),
+                (wanted, _) => wanted,
+            };
+            request.validate_only || context.may_mutate(shard, usize::try_from(wanted).unwrap_or(0))
+        })
+        .await;
+    let topics = allowed
+        .into_iter()
+        .map(translate)
+        .collect_weighted(|topic| topic.configs.len() + topic.assignments.len())
+        .await;
     let timeout = milliseconds(request.timeout_ms);
     let outcomes = shard
         .broker
@@ -54,23 +66,23 @@ pub(crate) async fn handle(
     };
     let denied = refused(denied, TOPIC_AUTHORIZATION_FAILED, "Authorization failed.");
     let late = refused(late, THROTTLING_QUOTA_EXCEEDED, QUOTA_EXCEEDED);
+    let budget = shard.large_replies.budget(context);
     let topics = outcomes
         .into_iter()
         .map(|(name, result)| {
             let sees = authorizer.sees(Operation::DescribeConfigs, ResourceType::Topic, &name);
-            let answer = answer(&name, &result, described && sees);
-            match sees || !described || result.is_err() {
-                true => answer,
-                // Created, and no more than that is told.
-                false => answer
-                    .with_topic_config_error_code(TOPIC_AUTHORIZATION_FAILED)
-                    .with_num_partitions(-1)
-                    .with_replication_factor(-1),
+            let response = answer(&name, &result);
+            match result {
+                Ok(created) if described && sees => describe(shard, &budget, &created, response),
+                // The topic was created, but the client may not see its configuration.
+                Ok(_) if described => undescribed(response, TOPIC_AUTHORIZATION_FAILED),
+                _ => response,
             }
         })
         .chain(denied)
         .chain(late);
-    Response::CreateTopics(CreateTopicsResponse::default().with_topics(topics.collect()))
+    let topics = topics.collect_weighted(|topic| topic.configs.as_ref().map_or(0, Vec::len));
+    Response::CreateTopics(CreateTopicsResponse::default().with_topics(topics.await))
 }
 
 fn translate(topic: CreatableTopic) -> CreateTopic {
@@ -90,30 +102,56 @@ fn translate(topic: CreatableTopic) -> CreateTopic {
     }
 }
 
-fn answer(
-    name: &str,
-    result: &Result<CreatedTopic, BrokerError>,
-    described: bool,
-) -> CreatableTopicResult {
-    let answer = CreatableTopicResult::default()
+fn answer(name: &str, result: &Result<CreatedTopic, BrokerError>) -> CreatableTopicResult {
+    CreatableTopicResult::default()
         .with_name(topic_name(name))
+        .with_topic_id(
+            result
+                .as_ref()
+                .map(|created| created.id)
+                .unwrap_or_default(),
+        )
         .with_error_code(tailwater_broker::code_of(result))
-        .with_error_message(message(result));
-    let Ok(created) = result else { return answer };
-    let answer = answer.with_topic_id(created.id);
-    if !described {
-        return answer;
+        .with_error_message(message(result))
+}
+
+/// Adds the layout and configuration of a new topic to its result, if they fit in `budget`.
+fn describe(
+    shard: &Shard,
+    budget: &ResponseBudget,
+    created: &CreatedTopic,
+    result: CreatableTopicResult,
+) -> CreatableTopicResult {
+    if budget.is_exceeded() {
+        return undescribed(result, POLICY_VIOLATION);
     }
-    let configs = created.configs.iter().map(|entry| {
+    let entries = shard.broker.created_topic_configs(created);
+    let bytes = |entry: &ConfigEntry| {
+        size_of::<CreatableTopicConfigs>()
+            + entry.name.len()
+            + entry.value.as_ref().map_or(0, String::len)
+    };
+    if !budget.try_charge(entries.iter().map(bytes).sum()) {
+        return undescribed(result, POLICY_VIOLATION);
+    }
+    let configs = entries.into_iter().map(|entry| {
         CreatableTopicConfigs::default()
-            .with_name(text(&*entry.name))
-            .with_value(entry.value.as_deref().map(text))
+            .with_name(text(entry.name))
+            .with_value(entry.value.map(text))
             .with_read_only(entry.read_only)
             .with_config_source(entry.source as i8)
             .with_is_sensitive(entry.sensitive)
     });
-    answer
+    result
         .with_num_partitions(created.partitions)
         .with_replication_factor(created.replication_factor)
         .with_configs(Some(configs.collect()))
+}
+
+/// Marks a successful result as having no layout or configuration, with `error_code` as the reason.
+fn undescribed(result: CreatableTopicResult, error_code: i16) -> CreatableTopicResult {
+    result
+        .with_topic_config_error_code(error_code)
+        .with_num_partitions(-1)
+        .with_replication_factor(-1)
 }

@@ -1,5 +1,6 @@
 //! Delegation tokens (KIP-48, KIP-373): made, renewed, ended and listed.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tailwater_broker::error_code::{
@@ -7,7 +8,7 @@ use tailwater_broker::error_code::{
     DELEGATION_TOKEN_NOT_FOUND, DELEGATION_TOKEN_REQUEST_NOT_ALLOWED, INVALID_PRINCIPAL_TYPE, NONE,
 };
 use tailwater_security::{Operation, ResourceType, Token, same_secret};
-use tailwater_shards::{aside, random_uuid, wall_clock_ms};
+use tailwater_shards::{YieldingIterator, aside, random_uuid, wall_clock_ms};
 use tailwater_wire::messages::describe_delegation_token_response::{
     DescribedDelegationToken, DescribedDelegationTokenRenewer,
 };
@@ -193,7 +194,7 @@ pub(crate) async fn expire(
     Response::ExpireDelegationToken(response.with_expiry_timestamp_ms(ends_ms))
 }
 
-pub(crate) fn describe(
+pub(crate) async fn describe(
     shard: &Shard,
     context: &RequestContext,
     request: DescribeDelegationTokenRequest,
@@ -213,14 +214,14 @@ pub(crate) fn describe(
     let owners = request.owners.map(|owners| {
         let owners = owners.into_iter();
         let owner = owners.map(|own| format!("{}:{}", &*own.principal_type, &*own.principal_name));
-        owner.collect::<Vec<String>>()
+        owner.collect::<BTreeSet<String>>()
     });
     let authorizer = context.authorizer(shard);
     let image = shard.broker.image();
     let is_wanted = |token: &&Arc<Token>| {
         let is_asked_for = owners
             .as_ref()
-            .is_none_or(|owners| owners.iter().any(|owner| **owner == *token.owner));
+            .is_none_or(|owners| owners.contains(&*token.owner));
         is_asked_for
             && (token.is_of(&asker)
                 || token.requester == asker
@@ -231,10 +232,17 @@ pub(crate) fn describe(
                 )
                 || authorizer.sees(Operation::DescribeTokens, ResourceType::User, &token.owner))
     };
-    let tokens = image.security().tokens.values().filter(is_wanted);
+    let tokens = image
+        .security()
+        .tokens
+        .values()
+        .filter_yielding(is_wanted)
+        .await
+        .into_iter();
     let tokens = tokens
         .map(|token| described(context, token, &secret.0))
-        .collect();
+        .collect_weighted(|token| token.renewers.len())
+        .await;
     Response::DescribeDelegationToken(response.with_tokens(tokens))
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use tailwater_group::{GroupError, Reply, Request};
 use tailwater_security::Operation;
+use tailwater_shards::YieldingIterator;
 use tailwater_wire::Response;
 use tailwater_wire::messages::delete_groups_response::DeletableGroupResult;
 use tailwater_wire::messages::{DeleteGroupsRequest, DeleteGroupsResponse};
@@ -18,13 +19,16 @@ pub(crate) async fn handle(
     request: DeleteGroupsRequest,
 ) -> Response {
     let mut seen = BTreeSet::new();
-    let mut groups = request.groups_names;
-    groups.retain(|group| seen.insert(group.clone()));
+    let groups = request.groups_names.into_iter();
+    let groups = groups
+        .filter_yielding(|group| seen.insert(group.clone()))
+        .await;
     let authorizer = context.authorizer(shard);
-    let (groups, denied): (Vec<_>, Vec<_>) = groups
+    let (groups, denied) = groups
         .into_iter()
-        .partition(|group| authorizer.may_group(Operation::Delete, group));
-    let answers = ask_each(shard, groups, Request::Delete).await;
+        .partition_yielding(|group| authorizer.may_group(Operation::Delete, group))
+        .await;
+    let answers = ask_each(shard, context, groups, Request::Delete).await;
     let results = answers.map(|(id, answer)| {
         let result = match answer {
             Ok(Reply::Deleted(result)) => result,
@@ -40,6 +44,6 @@ pub(crate) async fn handle(
             .with_group_id(id)
             .with_error_code(GroupError::Denied.code())
     });
-    let results = results.chain(denied).collect();
+    let results = results.chain(denied).collect_yielding().await;
     Response::DeleteGroups(DeleteGroupsResponse::default().with_results(results))
 }

@@ -3,6 +3,7 @@
 use tailwater_broker::code_of;
 use tailwater_broker::offsets::DeleteRecords;
 use tailwater_security::Operation;
+use tailwater_shards::YieldingIterator;
 use tailwater_wire::Response;
 use tailwater_wire::messages::delete_records_response::{
     DeleteRecordsPartitionResult, DeleteRecordsTopicResult,
@@ -30,7 +31,7 @@ pub(crate) async fn handle(
             offset: partition.offset,
         })
     });
-    let parts = parts.collect();
+    let parts = parts.collect_yielding().await;
     let outcomes = shard
         .broker
         .delete_records(parts, milliseconds(request.timeout_ms))

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tailwater_broker::metadata::{DeletedTopic, TopicKey};
 use tailwater_broker::{BrokerError, code_of, error_code};
 use tailwater_security::Operation;
+use tailwater_shards::YieldingIterator;
 use tailwater_wire::Response;
 use tailwater_wire::messages::delete_topics_request::DeleteTopicState;
 use tailwater_wire::messages::delete_topics_response::DeletableTopicResult;
@@ -31,36 +32,43 @@ pub(crate) async fn handle(
     let (keys, mut responses) = sort_out(states);
     let authorizer = context.authorizer(shard);
     let image = shard.broker.image();
-    let (keys, denied): (Vec<_>, Vec<_>) = keys.into_iter().partition(|key| {
-        let name = match key {
-            TopicKey::Name(name) => Some(name),
-            TopicKey::Id(id) => image.topic_by_id(*id).map(|topic| &topic.name),
-        };
-        // An id that no topic has is no secret.
-        name.is_none_or(|name| authorizer.may_topic_of_cluster(Operation::Delete, name))
-    });
-    let (keys, late): (Vec<_>, Vec<_>) = keys.into_iter().partition(|key| {
-        let partitions = image.topic_by_key(key).map_or(0, |topic| topic.partitions);
-        context.may_mutate(shard, usize::try_from(partitions).unwrap_or(0))
-    });
+    let (keys, denied) = keys
+        .into_iter()
+        .partition_yielding(|key| {
+            let name = match key {
+                TopicKey::Name(name) => Some(name),
+                TopicKey::Id(id) => image.topic_by_id(*id).map(|topic| &topic.name),
+            };
+            // An id that no topic has is no secret.
+            name.is_none_or(|name| authorizer.may_topic_of_cluster(Operation::Delete, name))
+        })
+        .await;
+    let (keys, late) = keys
+        .into_iter()
+        .partition_yielding(|key| {
+            let partitions = image.topic_by_key(key).map_or(0, |topic| topic.partitions);
+            context.may_mutate(shard, usize::try_from(partitions).unwrap_or(0))
+        })
+        .await;
     responses.extend(late.into_iter().map(|key| {
         answer(DeletedTopic::as_asked(key, Ok(())))
             .with_error_code(error_code::THROTTLING_QUOTA_EXCEEDED)
             .with_error_message(Some(text(QUOTA_EXCEEDED)))
     }));
-    responses.extend(denied.into_iter().map(|key| {
+    let denied = denied.into_iter().map(|key| {
         let mut denied = DeletedTopic::as_asked(key, Err(BrokerError::TopicDenied));
         if let Some(id) = denied.id {
             let name = image.topic_by_id(id).map(|topic| Arc::clone(&topic.name));
             denied.name = name.filter(|name| authorizer.may_topic(Operation::Describe, name));
         }
         answer(denied)
-    }));
+    });
+    responses.append(&mut denied.collect_yielding().await);
     let deleted = shard
         .broker
         .delete_topics(keys, milliseconds(request.timeout_ms))
         .await;
-    responses.extend(deleted.into_iter().map(answer));
+    responses.append(&mut deleted.into_iter().map(answer).collect_yielding().await);
     Response::DeleteTopics(DeleteTopicsResponse::default().with_responses(responses))
 }
 

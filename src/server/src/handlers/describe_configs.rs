@@ -1,12 +1,12 @@
 //! DescribeConfigs.
 
-use tailwater_broker::BrokerError;
 use tailwater_broker::config::{
     ConfigEntry, ConfigQuery, ConfigResource, ConfigSource, ConfigType, ResourceKind,
 };
-use tailwater_broker::error_code;
+use tailwater_broker::{BrokerError, ResponseBudget, error_code};
 use tailwater_security::Operation;
 use tailwater_shadow::{STATUS_CONFIG, Status};
+use tailwater_shards::YieldBudget;
 use tailwater_wire::messages::describe_configs_request::DescribeConfigsResource;
 use tailwater_wire::messages::describe_configs_response::{
     DescribeConfigsResourceResult, DescribeConfigsResult, DescribeConfigsSynonym,
@@ -21,21 +21,22 @@ use crate::shard::Shard;
 /// From this version on a value may be longer than 32 KiB.
 const LONG_VALUES_FROM: i16 = 4;
 
-const TOO_MUCH: &str =
-    "The answer would be larger than this broker's memory for one: ask for fewer resources.";
+/// The work of selecting the requested keys of one resource, in units of a [`YieldBudget`].
+const KEYS_PER_RESOURCE: usize = 8;
 
-pub(crate) fn handle(
+pub(crate) async fn handle(
     shard: &Shard,
     context: &RequestContext,
     request: DescribeConfigsRequest,
 ) -> Response {
     let (synonyms, documentation) = (request.include_synonyms, request.include_documentation);
     let authorizer = context.authorizer(shard);
-    let mut bytes_left = shard.large_replies.bytes_max();
+    let (budget, mut work) = (shard.large_replies.budget(context), YieldBudget::default());
     let mut results = Vec::with_capacity(request.resources.len());
     for resource in request.resources {
-        if bytes_left == 0 {
-            results.push(too_much(resource));
+        if budget.is_exceeded() {
+            results.push(too_large(resource.resource_type, resource.resource_name));
+            work.spend(1).await;
             continue;
         }
         let query = translate(resource);
@@ -51,8 +52,11 @@ pub(crate) fn handle(
             };
         for (resource, outcome) in outcomes {
             let result = answer(resource, outcome);
-            bytes_left = bytes_left.saturating_sub(weight(&result));
-            results.push(result);
+            work.spend(KEYS_PER_RESOURCE + result.configs.len()).await;
+            results.push(match budget.try_charge(weight(&result)) {
+                true => result,
+                false => too_large(result.resource_type, result.resource_name),
+            });
         }
     }
     Response::DescribeConfigs(DescribeConfigsResponse::default().with_results(results))
@@ -63,7 +67,7 @@ fn asks_for_status(query: &ConfigQuery) -> bool {
         && query
             .names
             .as_ref()
-            .is_some_and(|names| *names == [STATUS_CONFIG])
+            .is_some_and(|names| names.iter().eq([STATUS_CONFIG]))
 }
 
 /// How far the shadows are. It travels as a configuration, so that it needs no port and no right of its own.
@@ -81,17 +85,16 @@ fn shadow_status(shard: &Shard) -> ConfigEntry {
     }
 }
 
-/// A resource of a few bytes is answered with some ten thousand, and may be named again and again:
-/// what does not fit the memory of one reply is refused.
-fn too_much(resource: DescribeConfigsResource) -> DescribeConfigsResult {
+/// Returns the error for a resource whose entries no longer fit in the response.
+fn too_large(resource_type: i8, name: StrBytes) -> DescribeConfigsResult {
     DescribeConfigsResult::default()
-        .with_resource_type(resource.resource_type)
-        .with_resource_name(resource.resource_name)
+        .with_resource_type(resource_type)
+        .with_resource_name(name)
         .with_error_code(error_code::POLICY_VIOLATION)
-        .with_error_message(Some(StrBytes::from_static_str(TOO_MUCH)))
+        .with_error_message(Some(StrBytes::from_static_str(ResponseBudget::EXCEEDED)))
 }
 
-/// What a result weighs in memory, but for what its allocations cost beside.
+/// Returns the bytes that the entries of a result take in memory.
 fn weight(result: &DescribeConfigsResult) -> usize {
     let text = |text: &Option<StrBytes>| text.as_ref().map_or(0, |text| text.len());
     let configs = result.configs.iter().map(|config| {
@@ -105,7 +108,7 @@ fn weight(result: &DescribeConfigsResult) -> usize {
             + text(&config.documentation)
             + synonyms.sum::<usize>()
     });
-    size_of_val(result) + result.resource_name.len() + configs.sum::<usize>()
+    configs.sum()
 }
 
 fn translate(resource: DescribeConfigsResource) -> ConfigQuery {

@@ -2,6 +2,7 @@
 
 use tailwater_group::{ClassicMember, Description, GroupError, Reply, Request};
 use tailwater_security::{Operation, ResourceType};
+use tailwater_shards::YieldingIterator;
 use tailwater_wire::Response;
 use tailwater_wire::messages::describe_groups_response::{DescribedGroup, DescribedGroupMember};
 use tailwater_wire::messages::{DescribeGroupsRequest, DescribeGroupsResponse, GroupId};
@@ -25,11 +26,12 @@ pub(crate) async fn handle(
 ) -> Response {
     let version = context.header.version;
     let authorizer = context.authorizer(shard);
-    let (groups, denied): (Vec<_>, Vec<_>) = request
+    let (groups, denied) = request
         .groups
         .into_iter()
-        .partition(|group| authorizer.may_group(Operation::Describe, group));
-    let answers = ask_each(shard, groups, Request::Describe).await;
+        .partition_yielding(|group| authorizer.may_group(Operation::Describe, group))
+        .await;
+    let answers = ask_each(shard, context, groups, Request::Describe).await;
     let is_asked = request.include_authorized_operations;
     let groups = answers.map(|(id, answer)| {
         let operations = match is_asked {
@@ -48,7 +50,10 @@ pub(crate) async fn handle(
     });
     let denied = denied.into_iter();
     let denied = denied.map(|id| failed(version, id, &GroupError::Denied, OPERATIONS_NOT_ASKED));
-    let groups = denied.chain(groups).collect();
+    let groups = denied
+        .chain(groups)
+        .collect_weighted(|group| group.members.len())
+        .await;
     Response::DescribeGroups(DescribeGroupsResponse::default().with_groups(groups))
 }
 
@@ -73,6 +78,9 @@ fn failed(version: i16, id: GroupId, error: &GroupError, operations: i32) -> Des
         GroupError::GroupIdNotFound(_) => group
             .with_group_state(text(DEAD))
             .with_authorized_operations(operations),
+        GroupError::ResponseTooLarge if version >= NOT_FOUND_FROM => group
+            .with_error_code(error.code())
+            .with_error_message(Some(text(error.to_string()))),
         _ => group.with_error_code(error.code()),
     }
 }

@@ -4,6 +4,7 @@ use tailwater_broker::metadata::check_topic_name;
 use tailwater_broker::transaction::ActiveProducer;
 use tailwater_broker::{BrokerError, code_of};
 use tailwater_security::Operation;
+use tailwater_shards::{YieldBudget, YieldingIterator};
 use tailwater_wire::Response;
 use tailwater_wire::messages::describe_producers_response::{
     PartitionResponse, ProducerState, TopicResponse,
@@ -24,19 +25,24 @@ pub(crate) async fn handle(
         let found = authorizer.topic_named(Operation::Read, &topic.name);
         topic.partition_indexes.iter().map(move |own| (found, *own))
     });
-    let mut told = shard.broker.producers(asked.collect()).await.into_iter();
-    let topics = request.topics.into_iter().map(|topic| {
+    let (asked, budget) = (
+        asked.collect_yielding().await,
+        shard.large_replies.budget(context),
+    );
+    let mut results = shard.broker.producers(asked, &budget).await.into_iter();
+    let (mut topics, mut work) = (Vec::new(), YieldBudget::default());
+    for topic in request.topics {
+        let named = check_topic_name(&topic.name);
         let partitions = topic.partition_indexes.iter().map(|partition| {
-            let producers = told.next().expect("each partition has an outcome");
-            let named = check_topic_name(&topic.name);
-            answer(named.and(producers)).with_partition_index(*partition)
+            let producers = results.next().expect("each partition has a result");
+            answer(named.clone().and(producers)).with_partition_index(*partition)
         });
-        let partitions = partitions.collect();
-        TopicResponse::default()
-            .with_name(topic.name)
-            .with_partitions(partitions)
-    });
-    let response = DescribeProducersResponse::default().with_topics(topics.collect());
+        let partitions = partitions.collect_weighted(|partition| partition.active_producers.len());
+        let response = TopicResponse::default().with_partitions(partitions.await);
+        topics.push(response.with_name(topic.name));
+        work.spend(1 + topic.partition_indexes.len()).await;
+    }
+    let response = DescribeProducersResponse::default().with_topics(topics);
     Response::DescribeProducers(response)
 }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use tailwater_broker::error_code::{INVALID_REQUEST, NONE, TOPIC_AUTHORIZATION_FAILED};
 use tailwater_broker::metadata::{MetadataImage, Topic};
 use tailwater_security::{Operation, ResourceType};
+use tailwater_shards::{YieldBudget, YieldingIterator};
 use tailwater_wire::messages::describe_topic_partitions_response::{
     Cursor, DescribeTopicPartitionsResponsePartition, DescribeTopicPartitionsResponseTopic,
 };
@@ -17,7 +18,7 @@ use crate::router::RequestContext;
 use crate::security::Authorizer;
 use crate::shard::Shard;
 
-pub(crate) fn handle(
+pub(crate) async fn handle(
     shard: &Shard,
     context: &RequestContext,
     request: DescribeTopicPartitionsRequest,
@@ -34,19 +35,21 @@ pub(crate) fn handle(
     let authorizer = context.authorizer(shard);
     let sees = |name: &str| authorizer.sees(Operation::Describe, ResourceType::Topic, name);
     let names: BTreeSet<StrBytes> = if request.topics.is_empty() {
-        image
-            .topics_from(&from)
-            .filter(|topic| sees(&topic.name))
-            .take(topics_max.saturating_add(1))
-            .map(|topic| text(&*topic.name))
-            .collect()
+        let mut names = BTreeSet::new();
+        let mut work = YieldBudget::default();
+        for topic in image.topics_from(&from) {
+            if sees(&topic.name) {
+                names.insert(text(&*topic.name));
+            }
+            if names.len() > topics_max {
+                break;
+            }
+            work.spend(1).await;
+        }
+        names
     } else {
-        request
-            .topics
-            .iter()
-            .map(|t| t.name.0.clone())
-            .filter(|name| *name >= from)
-            .collect()
+        let named = request.topics.iter().map(|topic| topic.name.0.clone());
+        named.filter(|name| *name >= from).collect_yielding().await
     };
     let all = request.topics.is_empty();
     // A page of named topics goes on at one of them.
@@ -54,9 +57,10 @@ pub(crate) fn handle(
     if astray || from_partition < 0 {
         return Response::DescribeTopicPartitions(refused(&request));
     }
-    let (names, denied): (BTreeSet<_>, BTreeSet<_>) = names
+    let (names, denied) = names
         .into_iter()
-        .partition(|name| authorizer.may_topic(Operation::Describe, name));
+        .partition_yielding(|name| authorizer.may_topic(Operation::Describe, name))
+        .await;
     let page = Page {
         shard,
         authorizer: &authorizer,
@@ -64,11 +68,11 @@ pub(crate) fn handle(
         room: request.response_partition_limit.clamp(1, partitions_max),
         response: DescribeTopicPartitionsResponse::default(),
     };
-    let mut response = page.fill(&names, &from, from_partition);
+    let mut response = page.fill(&names, &from, from_partition).await;
     response.topics.extend(denied.into_iter().map(|name| {
         DescribeTopicPartitionsResponseTopic::default()
             .with_error_code(TOPIC_AUTHORIZATION_FAILED)
-            .with_name(Some(topic_name(&name)))
+            .with_name(Some(name.into()))
     }));
     Response::DescribeTopicPartitions(response)
 }
@@ -94,13 +98,15 @@ struct Page<'a> {
 }
 
 impl Page<'_> {
-    fn fill(
+    async fn fill(
         mut self,
-        names: &BTreeSet<StrBytes>,
+        names: &[StrBytes],
         from: &StrBytes,
         from_partition: i32,
     ) -> DescribeTopicPartitionsResponse {
+        let mut work = YieldBudget::default();
         for name in names {
+            work.spend(1).await;
             let first = if name == from { from_partition } else { 0 };
             if self.room == 0 {
                 return self.cut(name, 0);

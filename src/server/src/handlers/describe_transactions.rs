@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tailwater_broker::error_code::TRANSACTIONAL_ID_AUTHORIZATION_FAILED;
 use tailwater_broker::transaction::{Described, TransactionError};
 use tailwater_security::Operation;
+use tailwater_shards::YieldingIterator;
 use tailwater_wire::Response;
 use tailwater_wire::messages::describe_transactions_response::{TopicData, TransactionState};
 use tailwater_wire::messages::{
@@ -22,12 +23,14 @@ pub(crate) async fn handle(
     request: DescribeTransactionsRequest,
 ) -> Response {
     let authorizer = context.authorizer(shard);
-    let (allowed, denied): (Vec<_>, Vec<_>) = request
+    let (allowed, denied) = request
         .transactional_ids
         .into_iter()
-        .partition(|id| authorizer.may_transact(Operation::Describe, id));
-    let ids = allowed.iter().map(|id| Arc::from(&***id)).collect();
-    let described = shard.broker.describe_transactions(ids).await;
+        .partition_yielding(|id| authorizer.may_transact(Operation::Describe, id))
+        .await;
+    let ids = allowed.iter().map(|id| Arc::from(&***id));
+    let budget = shard.large_replies.budget(context);
+    let described = shard.broker.describe_transactions(ids, &budget).await;
     let states = allowed.into_iter().zip(described).map(|(id, described)| {
         let mut state = answer(described).with_transactional_id(id);
         let may_see = |topic: &TopicData| authorizer.may_topic(Operation::Describe, &topic.topic);
@@ -39,7 +42,10 @@ pub(crate) async fn handle(
             .with_transactional_id(id)
             .with_error_code(TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
     });
-    let states = states.chain(denied).collect();
+    let states = states
+        .chain(denied)
+        .collect_weighted(|state| state.topics.len())
+        .await;
     let response = DescribeTransactionsResponse::default();
     Response::DescribeTransactions(response.with_transaction_states(states))
 }

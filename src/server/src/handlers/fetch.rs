@@ -12,6 +12,7 @@ use tailwater_broker::metadata::TopicKey;
 use tailwater_broker::offsets::Isolation;
 use tailwater_broker::{BrokerError, Parts};
 use tailwater_security::{Operation, QuotaKey};
+use tailwater_shards::YieldBudget;
 use tailwater_storage::AbortedTransaction as Aborted;
 use tailwater_wire::fetch::{
     AbortedTransaction, DivergingEpoch, FetchAnswer, FetchPartitionResponse,
@@ -46,6 +47,9 @@ pub(crate) async fn handle(
         return context.reply(encode(header, refused), None);
     }
     let mut request = translate(header.version, request);
+    // Each stage below takes time in proportion to the partitions.
+    let mut work = YieldBudget::default();
+    work.spend(request.partitions.len()).await;
     let denied = match admit(shard, context, &mut request) {
         Ok(denied) => denied,
         Err(error) => {
@@ -59,6 +63,7 @@ pub(crate) async fn handle(
     }
     let isolation = request.isolation;
     let version = context.authorizer(shard).version();
+    work.spend(request.partitions.len() + denied.len()).await;
     let (mut outcome, held) = shard.broker.fetch_within(request, lags).await;
     if outcome.session_id != 0 {
         // Each of its partitions has been asked for under these rights.
@@ -68,6 +73,7 @@ pub(crate) async fn handle(
             .set(Some((version, outcome.session_id)));
     }
     outcome.partitions.extend(denied);
+    work.spend(outcome.partitions.len()).await;
     stages.note_away(outcome.away);
     stages.stamp_done();
     let records = outcome

@@ -5,6 +5,7 @@ use tailwater_broker::error_code::{
     TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
 };
 use tailwater_security::Operation;
+use tailwater_shards::YieldingIterator;
 use tailwater_wire::messages::find_coordinator_response::Coordinator;
 use tailwater_wire::messages::{BrokerId, FindCoordinatorRequest, FindCoordinatorResponse};
 use tailwater_wire::{Response, StrBytes};
@@ -38,7 +39,7 @@ pub(crate) async fn handle(
     Response::FindCoordinator(if context.header.version >= BATCHED_FROM {
         let coordinator = |key: StrBytes| found(shard, refusal(&key), request.key_type, key);
         let keys = request.coordinator_keys.into_iter();
-        response.with_coordinators(keys.map(coordinator).collect())
+        response.with_coordinators(keys.map(coordinator).collect_yielding().await)
     } else {
         let found = found(shard, refusal(&request.key), request.key_type, request.key);
         response

@@ -47,15 +47,17 @@ pub(super) fn identity(context: &RequestContext) -> Identity {
     }
 }
 
-/// Asks the coordinator of each group the same about it; the groups with their answers.
+/// Sends the same request about each group to its coordinator, and returns the groups with their replies.
 pub(super) async fn ask_each(
     shard: &Shard,
+    context: &RequestContext,
     groups: Vec<GroupId>,
     request: fn(Arc<str>) -> Request,
 ) -> impl Iterator<Item = (GroupId, Result<Reply, GroupError>)> {
     let names = groups.iter().map(|group| owned(group));
     let asks = names.map(|group| (group.clone(), request(group)));
-    let answers = shard.broker.ask_groups(asks.collect()).await;
+    let budget = shard.large_replies.budget(context);
+    let answers = shard.broker.ask_groups(asks, &budget).await;
     groups.into_iter().zip(answers)
 }
 

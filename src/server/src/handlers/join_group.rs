@@ -33,7 +33,7 @@ pub(crate) async fn handle(
     let answer = shard
         .broker
         .ask_group_and_wait(&group, Request::Join(join), || {
-            context.admission.borrow_mut().release_frame()
+            context.admission.borrow_mut().release_request()
         })
         .await;
     Response::JoinGroup(match answer {

@@ -2,6 +2,7 @@
 
 use tailwater_group::{GroupError, LeaveGroup, LeavingMember, MemberResult, Reply, Request};
 use tailwater_security::Operation;
+use tailwater_shards::YieldingIterator;
 use tailwater_wire::Response;
 use tailwater_wire::messages::leave_group_request::MemberIdentity;
 use tailwater_wire::messages::leave_group_response::MemberResponse;
@@ -36,13 +37,13 @@ pub(crate) async fn handle(
     });
     let leave = LeaveGroup {
         group: group.clone(),
-        members: leaving.collect(),
+        members: leaving.collect_yielding().await,
     };
     let response = LeaveGroupResponse::default();
     Response::LeaveGroup(
         match shard.broker.ask_group(group, Request::Leave(leave)).await {
             Ok(Reply::Left(Ok(members))) => {
-                response.with_members(members.into_iter().map(member).collect())
+                response.with_members(members.into_iter().map(member).collect_yielding().await)
             }
             // Who leaves a group that is not there is told of itself.
             Ok(Reply::Left(Err(GroupError::UnknownMemberId))) => {

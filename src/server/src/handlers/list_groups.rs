@@ -1,13 +1,17 @@
 //! ListGroups: the groups of all coordinators, by state and type if asked.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
 use tailwater_group::{ListGroups, Listed};
 use tailwater_security::{Operation, ResourceType};
-use tailwater_wire::Response;
+use tailwater_shards::YieldingIterator;
 use tailwater_wire::messages::list_groups_response::ListedGroup;
 use tailwater_wire::messages::{GroupId, ListGroupsRequest, ListGroupsResponse};
+use tailwater_wire::{Response, StrBytes};
 
 use super::common::text;
-use super::groups::{owned, shown};
+use super::groups::shown;
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
@@ -17,8 +21,8 @@ pub(crate) async fn handle(
     request: ListGroupsRequest,
 ) -> Response {
     let filters = ListGroups {
-        states: request.states_filter.iter().map(owned).collect(),
-        types: request.types_filter.iter().map(owned).collect(),
+        states: filter(&request.states_filter).await,
+        types: filter(&request.types_filter).await,
     };
     let response = ListGroupsResponse::default();
     Response::ListGroups(match shard.broker.list_groups(filters).await {
@@ -28,10 +32,23 @@ pub(crate) async fn handle(
             let sees = |group: &&Listed| {
                 sees_all || authorizer.sees(Operation::Describe, ResourceType::Group, &group.group)
             };
-            response.with_groups(groups.iter().filter(sees).map(listed).collect())
+            let visible = groups.iter().filter_yielding(sees).await;
+            response.with_groups(visible.into_iter().map(listed).collect_yielding().await)
         }
         Err(error) => response.with_error_code(error.code()),
     })
+}
+
+/// Reduces a filter to the few names that can match, because coordinators compare every group with each of them.
+async fn filter(names: &[StrBytes]) -> Vec<Arc<str>> {
+    let known = |name: &StrBytes| {
+        let mut all = Listed::STATES_AND_TYPES.iter().copied();
+        // An unknown name matches no group, but keeps the filter from being empty.
+        all.find(|known| known.eq_ignore_ascii_case(name.trim()))
+            .unwrap_or("")
+    };
+    let distinct: BTreeSet<&str> = names.iter().map(known).collect_yielding().await;
+    distinct.into_iter().map(Arc::from).collect()
 }
 
 fn listed(group: &Listed) -> ListedGroup {

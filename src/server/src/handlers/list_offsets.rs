@@ -6,6 +6,7 @@ use tailwater_broker::BrokerError;
 use tailwater_broker::metadata::TopicTarget;
 use tailwater_broker::offsets::{OffsetFound, OffsetQuery};
 use tailwater_security::Operation;
+use tailwater_shards::{YieldBudget, YieldingIterator};
 use tailwater_wire::Response;
 use tailwater_wire::messages::list_offsets_response::{
     ListOffsetsPartitionResponse, ListOffsetsTopicResponse,
@@ -32,10 +33,12 @@ pub(crate) async fn handle(
             .flat_map(|t| t.partitions.iter().map(move |p| (t, p)))
     };
     let twice: BTreeSet<_> =
-        duplicates(wanted().map(|(t, p)| (t.name.as_bytes(), p.partition_index)));
+        duplicates(wanted().map(|(t, p)| (t.name.as_bytes(), p.partition_index))).await;
     let mut queries = Vec::new();
     let mut verdicts = Vec::new();
+    let mut work = YieldBudget::default();
     for (topic, partition) in wanted() {
+        work.spend(1).await;
         if twice.contains(&(topic.name.as_bytes(), partition.partition_index)) {
             let error = "A partition stands in the request more than once.".to_owned();
             verdicts.push(Some(BrokerError::InvalidRequest(error)));
@@ -74,7 +77,9 @@ pub(crate) async fn handle(
             .with_partitions(partitions.collect())
             .with_name(topic.name)
     });
-    Response::ListOffsets(ListOffsetsResponse::default().with_topics(topics.collect()))
+    Response::ListOffsets(
+        ListOffsetsResponse::default().with_topics(topics.collect_yielding().await),
+    )
 }
 
 fn partition_response(

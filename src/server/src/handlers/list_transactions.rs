@@ -36,7 +36,13 @@ async fn listed(shard: &Shard, request: ListTransactionsRequest) -> ListTransact
     let response = ListTransactionsResponse::default();
     let asked = request.state_filters;
     let state = |name: &StrBytes| State::from_name(name);
-    let states: Vec<State> = asked.iter().filter_map(state).collect();
+    let mut states: Vec<State> = Vec::new();
+    // Each state once: coordinators compare every transactional id with the list.
+    for state in asked.iter().filter_map(state) {
+        if !states.contains(&state) {
+            states.push(state);
+        }
+    }
     let unknown: Vec<StrBytes> = asked
         .iter()
         .filter(|name| state(name).is_none() && !NEVER.contains(&&***name))
@@ -56,7 +62,9 @@ async fn listed(shard: &Shard, request: ListTransactionsRequest) -> ListTransact
     };
     let filters = Filters {
         states,
-        producer_ids: request.producer_id_filters.iter().map(|id| id.0).collect(),
+        producer_ids: std::sync::Arc::new(
+            request.producer_id_filters.iter().map(|id| id.0).collect(),
+        ),
         longer_than_ms: (request.duration_filter >= 0).then_some(request.duration_filter),
     };
     let found = match shard.broker.list_transactions(filters).await {

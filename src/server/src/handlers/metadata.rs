@@ -9,6 +9,7 @@ use tailwater_broker::error_code::{
 };
 use tailwater_broker::metadata::{Topic, check_topic_name};
 use tailwater_security::{Operation, ResourceType};
+use tailwater_shards::{YieldBudget, YieldingIterator};
 use tailwater_wire::messages::metadata_request::MetadataRequestTopic;
 use tailwater_wire::messages::metadata_response::{
     MetadataResponseBroker, MetadataResponsePartition, MetadataResponseTopic,
@@ -42,7 +43,7 @@ pub(crate) async fn handle(
     request: MetadataRequest,
 ) -> Response {
     let version = context.header.version;
-    let wanted = match wanted(version, request.topics.as_deref()) {
+    let wanted = match wanted(version, request.topics.as_deref()).await {
         Ok(wanted) => wanted,
         Err(error_code) => return Response::Metadata(refused(request, error_code)),
     };
@@ -58,13 +59,13 @@ pub(crate) async fn handle(
                 let authorizer = &asks.authorizer;
                 authorizer.sees(Operation::Describe, ResourceType::Topic, &topic.name)
             };
-            image
-                .topics()
-                .filter(sees)
+            let visible = image.topics().filter_yielding(sees).await.into_iter();
+            visible
                 .map(|topic| asks.known(topic))
-                .collect()
+                .collect_weighted(partitions)
+                .await
         }
-        Wanted::Ids(ids) => asks.by_id(&ids),
+        Wanted::Ids(ids) => asks.by_id(&ids).await,
         Wanted::Names(names) => {
             asks.by_name(&names, request.allow_auto_topic_creation)
                 .await
@@ -97,7 +98,7 @@ pub(crate) fn creates(shard: &Shard, request: &MetadataRequest) -> bool {
 }
 
 /// Reads what is asked for; an error is of the whole request.
-fn wanted(version: i16, topics: Option<&[MetadataRequestTopic]>) -> Result<Wanted, i16> {
+async fn wanted(version: i16, topics: Option<&[MetadataRequestTopic]>) -> Result<Wanted, i16> {
     let topics = match topics {
         None => return Ok(Wanted::All),
         Some([]) if version < EMPTY_IS_ALL_BEFORE => return Ok(Wanted::All),
@@ -123,7 +124,7 @@ fn wanted(version: i16, topics: Option<&[MetadataRequestTopic]>) -> Result<Wante
         .iter()
         .filter_map(|topic| topic.name.as_ref())
         .map(|name| name.0.clone());
-    Ok(Wanted::Names(names.collect()))
+    Ok(Wanted::Names(names.collect_yielding().await))
 }
 
 fn refused(request: MetadataRequest, error_code: i16) -> MetadataResponse {
@@ -153,7 +154,7 @@ impl Asks<'_> {
         }
     }
 
-    fn by_id(&self, ids: &BTreeSet<Uuid>) -> Vec<MetadataResponseTopic> {
+    async fn by_id(&self, ids: &BTreeSet<Uuid>) -> Vec<MetadataResponseTopic> {
         let image = self.shard.broker.image();
         let answer = |id: &Uuid| {
             let nameless = MetadataResponseTopic::default()
@@ -167,7 +168,7 @@ impl Asks<'_> {
                 },
             }
         };
-        ids.iter().map(answer).collect()
+        ids.iter().map(answer).collect_weighted(partitions).await
     }
 
     async fn by_name(
@@ -178,7 +179,9 @@ impl Asks<'_> {
         let mut image = self.shard.broker.image();
         let mut refusals = BTreeMap::new();
         let mut missing: Vec<Arc<str>> = Vec::new();
+        let mut work = YieldBudget::default();
         for name in names {
+            work.spend(1).await;
             if !self.authorizer.may_topic(Operation::Describe, name) {
                 refusals.insert(Arc::from(&**name), TOPIC_AUTHORIZATION_FAILED);
             } else if image.topic(name).is_none() {
@@ -188,13 +191,16 @@ impl Asks<'_> {
         if may_create && !missing.is_empty() {
             let may_all = self.authorizer.sees_cluster(Operation::Create);
             if !may_all && image.settings().auto_create_topics {
-                missing.retain(|name| {
-                    let may = self.authorizer.may_topic(Operation::Create, name);
-                    if !may {
-                        refusals.insert(Arc::clone(name), TOPIC_AUTHORIZATION_FAILED);
-                    }
-                    may
-                });
+                missing = missing
+                    .into_iter()
+                    .filter_yielding(|name| {
+                        let may = self.authorizer.may_topic(Operation::Create, name);
+                        if !may {
+                            refusals.insert(Arc::clone(name), TOPIC_AUTHORIZATION_FAILED);
+                        }
+                        may
+                    })
+                    .await;
             }
             let created = self.shard.broker.auto_create_topics(missing).await;
             refusals.extend(
@@ -218,7 +224,7 @@ impl Asks<'_> {
                     }),
             }
         };
-        names.iter().map(answer).collect()
+        names.iter().map(answer).collect_weighted(partitions).await
     }
 
     fn known(&self, topic: &Topic) -> MetadataResponseTopic {
@@ -241,6 +247,10 @@ impl Asks<'_> {
     }
 }
 
+fn partitions(topic: &MetadataResponseTopic) -> usize {
+    topic.partitions.len()
+}
+
 /// What an unknown name is: one that could be a topic's, or not.
 pub(super) fn unknown_code(name: &str) -> i16 {
     if check_topic_name(name).is_ok() {
@@ -260,7 +270,14 @@ fn broker(node: &Node) -> MetadataResponseBroker {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+
     use super::*;
+
+    fn wanted(version: i16, topics: Option<&[MetadataRequestTopic]>) -> Result<Wanted, i16> {
+        let wanted = super::wanted(version, topics).now_or_never();
+        wanted.expect("a short list is read without yielding")
+    }
 
     fn topic(name: Option<&str>, id: Uuid) -> MetadataRequestTopic {
         let name = name.map(topic_name);

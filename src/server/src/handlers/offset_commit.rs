@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tailwater_broker::metadata::MetadataImage;
 use tailwater_group::{CommitOffsets, GroupError, OffsetToCommit, Reply, Request, TopicRef};
 use tailwater_security::Operation;
+use tailwater_shards::YieldBudget;
 use tailwater_wire::Response;
 use tailwater_wire::messages::offset_commit_request::{
     OffsetCommitRequestPartition, OffsetCommitRequestTopic,
@@ -45,7 +46,9 @@ pub(crate) async fn handle(
         return answer(request.topics, vec![GroupError::Denied.code(); count]);
     }
     let mut offsets = OffsetsToCommit::default();
+    let mut work = YieldBudget::default();
     for topic in &request.topics {
+        work.spend(1 + topic.partitions.len()).await;
         let name = name_of(&image, version, topic);
         let name = name.and_then(|name| match authorizer.may_topic(Operation::Read, &name) {
             true => Ok(name),

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use tailwater_group::{DeleteOffsets, GroupError, Reply, Request};
 use tailwater_security::Operation;
+use tailwater_shards::YieldingIterator;
 use tailwater_wire::Response;
 use tailwater_wire::messages::offset_delete_response::{
     OffsetDeleteResponsePartition, OffsetDeleteResponseTopic,
@@ -38,8 +39,8 @@ pub(crate) async fn handle(
             let indexes = indexes.filter(|index| known(&topic.name, *index));
             (owned(&topic.name), indexes.collect::<Vec<i32>>())
         })
-        .filter(|(_, indexes)| !indexes.is_empty())
-        .collect();
+        .filter_yielding(|(_, indexes)| !indexes.is_empty())
+        .await;
     let mut results = match delete(shard, &request, topics).await {
         Ok(results) => results.into_iter(),
         Err(error) => {
@@ -68,7 +69,9 @@ pub(crate) async fn handle(
             .with_name(topic.name)
             .with_partitions(partitions)
     });
-    Response::OffsetDelete(OffsetDeleteResponse::default().with_topics(topics.collect()))
+    Response::OffsetDelete(
+        OffsetDeleteResponse::default().with_topics(topics.collect_yielding().await),
+    )
 }
 
 /// What the coordinator says of each of these partitions.

@@ -1,7 +1,7 @@
 //! OffsetFetch: of one group before version 8, of several from then on; topics are named by their
 //! ids from version 10 on.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tailwater_group::{
@@ -9,6 +9,7 @@ use tailwater_group::{
     WantedOffsets,
 };
 use tailwater_security::Operation;
+use tailwater_shards::YieldingIterator;
 use tailwater_wire::Response;
 use tailwater_wire::messages::offset_fetch_request::{
     OffsetFetchRequestGroup, OffsetFetchRequestTopics,
@@ -53,13 +54,15 @@ pub(crate) async fn handle(
     let denied: Vec<bool> = groups
         .iter()
         .map(|group| !authorizer.may_group(Operation::Describe, &group.group_id))
-        .collect();
+        .collect_yielding()
+        .await;
     let allowed = groups.iter().zip(&denied).filter(|(_, denied)| !**denied);
     let asks = allowed.map(|(group, _)| {
         let fetch = translate(version, group, &names, require_stable, &may);
         (fetch.group.clone(), Request::Fetch(fetch))
     });
-    let mut answers = shard.broker.ask_groups(asks.collect()).await.into_iter();
+    let budget = shard.large_replies.budget(context);
+    let mut answers = shard.broker.ask_groups(asks, &budget).await.into_iter();
     let id_of = |name: &str| image.topic(name).map(|topic| topic.id);
     let groups = groups.into_iter().zip(denied).map(|(group, denied)| {
         let mut answer = || answers.next().expect("each ask has an answer");
@@ -86,16 +89,19 @@ pub(crate) async fn handle(
         if group.error_code == 0 && !denied {
             // Of all topics, those that may not be seen are left out.
             group.topics.retain(|topic| may(&topic.name));
-            group.topics.retain(|topic| {
-                !hidden
-                    .iter()
-                    .any(|own| own.topic_id == topic.topic_id && own.name == topic.name)
-            });
+            let keys: BTreeSet<_> = hidden.iter().map(|own| (own.topic_id, &own.name)).collect();
+            group
+                .topics
+                .retain(|topic| !keys.contains(&(topic.topic_id, &topic.name)));
             group.topics.extend(hidden);
         }
         group
     });
-    respond(version, groups.collect())
+    let entries = |group: &OffsetFetchResponseGroup| {
+        let topics = group.topics.iter();
+        topics.map(|topic| 1 + topic.partitions.len()).sum()
+    };
+    respond(version, groups.collect_weighted(entries).await)
 }
 
 fn respond(version: i16, mut groups: Vec<OffsetFetchResponseGroup>) -> Response {
@@ -197,9 +203,8 @@ fn answered(
         );
     }
     if version >= IDS_FROM {
-        let is_unknown = |topic: &OffsetFetchRequestTopics| {
-            !topics.iter().any(|known| known.topic_id == topic.topic_id)
-        };
+        let known: BTreeSet<Uuid> = topics.iter().map(|topic| topic.topic_id).collect();
+        let is_unknown = |topic: &OffsetFetchRequestTopics| !known.contains(&topic.topic_id);
         let asked = group.topics.into_iter().flatten().filter(is_unknown);
         unknown.extend(asked.map(|topic| failed(topic, &GroupError::UnknownTopicId)));
     }

@@ -3,6 +3,7 @@
 use tailwater_broker::code_of;
 use tailwater_broker::offsets::EpochQuery;
 use tailwater_security::Operation;
+use tailwater_shards::YieldingIterator;
 use tailwater_wire::Response;
 use tailwater_wire::messages::offset_for_leader_epoch_response::{
     EpochEndOffset, OffsetForLeaderTopicResult,
@@ -32,7 +33,10 @@ pub(crate) async fn handle(
             leader_epoch: partition.leader_epoch,
         })
     });
-    let outcomes = shard.broker.epoch_ends(queries.collect()).await;
+    let outcomes = shard
+        .broker
+        .epoch_ends(queries.collect_yielding().await)
+        .await;
     let mut outcomes = outcomes.into_iter();
     let topics = request.topics.into_iter().map(|topic| {
         let partitions = topic.partitions.into_iter().map(|partition| {
@@ -52,6 +56,6 @@ pub(crate) async fn handle(
             .with_topic(topic.topic)
     });
     Response::OffsetForLeaderEpoch(
-        OffsetForLeaderEpochResponse::default().with_topics(topics.collect()),
+        OffsetForLeaderEpochResponse::default().with_topics(topics.collect_yielding().await),
     )
 }

@@ -44,7 +44,7 @@ pub(crate) async fn handle(
     let answer = shard
         .broker
         .ask_group_and_wait(&group, Request::Sync(sync), || {
-            context.admission.borrow_mut().release_frame()
+            context.admission.borrow_mut().release_request()
         })
         .await;
     match answer {

@@ -10,6 +10,7 @@ use tailwater_broker::error_code::{
 use tailwater_broker::metadata::Upsertion;
 use tailwater_broker::{BrokerError, code_of};
 use tailwater_security::Operation;
+use tailwater_shards::{YieldBudget, YieldingIterator};
 use tailwater_wire::Response;
 use tailwater_wire::messages::alter_user_scram_credentials_response::AlterUserScramCredentialsResult;
 use tailwater_wire::messages::describe_user_scram_credentials_response::{
@@ -24,7 +25,7 @@ use super::common::{message, text};
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
-pub(crate) fn describe(
+pub(crate) async fn describe(
     shard: &Shard,
     context: &RequestContext,
     request: DescribeUserScramCredentialsRequest,
@@ -38,7 +39,9 @@ pub(crate) fn describe(
     }
     let image = shard.broker.image();
     let mut known: BTreeMap<&str, Vec<CredentialInfo>> = BTreeMap::new();
+    let mut work = YieldBudget::default();
     for ((user, mechanism), credential) in &image.security().credentials {
+        work.spend(1).await;
         let info = CredentialInfo::default()
             .with_mechanism(mechanism.code())
             .with_iterations(credential.iterations);
@@ -74,7 +77,7 @@ pub(crate) fn describe(
             ),
         }
     });
-    Response::DescribeUserScramCredentials(response.with_results(results.collect()))
+    Response::DescribeUserScramCredentials(response.with_results(results.collect_yielding().await))
 }
 
 pub(crate) async fn alter(
@@ -91,11 +94,13 @@ pub(crate) async fn alter(
         salt: own.salt.to_vec(),
         salted: own.salted_password.to_vec(),
     });
-    let (deletions, upsertions): (Vec<(Arc<str>, i8)>, Vec<_>) =
-        (deletions.collect(), upsertions.collect());
+    let (deletions, upsertions): (Vec<(Arc<str>, i8)>, Vec<_>) = (
+        deletions.collect_yielding().await,
+        upsertions.collect_yielding().await,
+    );
     let names = deletions.iter().map(|(name, _)| name);
     let names = names.chain(upsertions.iter().map(|own| &own.user)).cloned();
-    let names: BTreeSet<Arc<str>> = names.collect();
+    let names: BTreeSet<Arc<str>> = names.collect_yielding().await;
     let altered = match context.authorizer(shard).may_cluster(Operation::Alter) {
         true => shard.broker.alter_credentials(deletions, upsertions).await,
         false => Err(BrokerError::ClusterDenied),
@@ -107,14 +112,20 @@ pub(crate) async fn alter(
             .with_error_message(message(&outcome))
     };
     let results = match altered {
-        Ok(altered) => altered
-            .into_iter()
-            .map(|(user, outcome)| result(user, outcome.map_err(Into::into)))
-            .collect(),
-        Err(error) => names
-            .into_iter()
-            .map(|user| result(user, Err(error.clone())))
-            .collect(),
+        Ok(altered) => {
+            altered
+                .into_iter()
+                .map(|(user, outcome)| result(user, outcome.map_err(Into::into)))
+                .collect_yielding()
+                .await
+        }
+        Err(error) => {
+            names
+                .into_iter()
+                .map(|user| result(user, Err(error.clone())))
+                .collect_yielding()
+                .await
+        }
     };
     let response = AlterUserScramCredentialsResponse::default();
     Response::AlterUserScramCredentials(response.with_results(results))

@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use futures_util::future::join_all;
 use tailwater_broker::transaction::WrittenEnd;
 use tailwater_broker::{BrokerError, code_of};
 use tailwater_security::Operation;
@@ -14,6 +13,7 @@ use tailwater_wire::messages::write_txn_markers_response::{
 };
 use tailwater_wire::messages::{ProducerId, TopicName, WriteTxnMarkersResponse};
 
+use super::common::join_in_chunks;
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
@@ -29,7 +29,7 @@ pub(crate) async fn handle(
         .markers
         .into_iter()
         .map(|marker| one(shard, may, marker));
-    let response = WriteTxnMarkersResponse::default().with_markers(join_all(markers).await);
+    let response = WriteTxnMarkersResponse::default().with_markers(join_in_chunks(markers).await);
     Response::WriteTxnMarkers(response)
 }
 

@@ -97,6 +97,24 @@ impl Client {
         self.exactly(usize::try_from(length).unwrap()).await
     }
 
+    /// Sends a frame and reads the response without keeping it. Returns false if the connection ended instead.
+    pub(crate) async fn exchange_discarding(&self, frame: Bytes) -> bool {
+        if self.stream.write_vectored_all(&[frame]).await.is_err() {
+            return false;
+        }
+        let Some(mut length) = self.exactly(4).await else {
+            return false;
+        };
+        let mut left = usize::try_from(length.get_i32()).unwrap();
+        while left > 0 {
+            let Some(chunk) = self.exactly(left.min(64 << 10)).await else {
+                return false;
+            };
+            left -= chunk.len();
+        }
+        true
+    }
+
     /// Ends both directions.
     pub(crate) fn close(&self) {
         self.stream.shutdown().unwrap();

@@ -13,5 +13,6 @@ mod limits;
 mod own_client;
 mod produce_and_fetch;
 mod requests;
+mod resource_limits;
 mod security;
 mod shard_direct;

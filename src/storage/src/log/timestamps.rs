@@ -3,13 +3,17 @@
 
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
-use tailwater_record::{BatchHeader, Limits, Workspace, batches, first_at_or_after};
+use tailwater_record::{BatchHeader, Limits, RecordError, Workspace, batches, first_at_or_after};
+use tailwater_shards::{offload, yield_now};
 
 use super::{Log, TimestampHit};
 use crate::error::{Corrupt, ReadError};
 
 /// How much one step of a search reads.
 const STEP_BYTES: usize = 256 << 10;
+
+/// The most that a search decompresses of one batch on the shard, in bytes. A larger batch goes to a worker thread.
+const INLINE_DECOMPRESSED_BYTES_MAX: u64 = 2 << 20;
 
 impl Log {
     /// The first record at or after `timestamp`, below `upto`.
@@ -101,10 +105,13 @@ impl Log {
                     continue;
                 }
                 let body = bytes.slice(batch.range);
-                let hit = self.record_in(&body, &batch.header, timestamp, log_start)?;
+                let hit = self
+                    .record_in(body, batch.header, timestamp, log_start)
+                    .await?;
                 if hit.is_some() {
                     return Ok(hit);
                 }
+                yield_now().await;
             }
         }
         Ok(None)
@@ -144,23 +151,26 @@ impl Log {
         })
     }
 
-    fn record_in(
+    async fn record_in(
         &self,
-        batch: &[u8],
-        header: &BatchHeader,
+        batch: Bytes,
+        header: BatchHeader,
         timestamp: i64,
         offset_min: i64,
     ) -> Result<Option<TimestampHit>, ReadError> {
-        let mut workspace = Workspace::default();
-        let limits = Limits::default();
-        let found = first_at_or_after(
-            batch,
-            header,
-            timestamp,
-            offset_min,
-            &limits,
-            &mut workspace,
-        );
+        let search = move |limits: Limits| {
+            let workspace = &mut Workspace::default();
+            first_at_or_after(&batch, &header, timestamp, offset_min, &limits, workspace)
+        };
+        let found = match search(Limits {
+            decompressed_bytes_max: INLINE_DECOMPRESSED_BYTES_MAX,
+            ..Limits::default()
+        }) {
+            Err(RecordError::DecompressedTooLarge { .. }) => {
+                offload(move || search(Limits::default())).await
+            }
+            found => found,
+        };
         match found {
             Ok(found) => Ok(found.map(|found| TimestampHit {
                 offset: found.offset,

@@ -48,6 +48,19 @@ impl Machine for Transactions {
         )
     }
 
+    fn reply_bytes(reply: &Reply) -> usize {
+        /// The estimates for one topic without its name, and for one partition.
+        const TOPIC_BYTES: usize = 256;
+        const PARTITION_BYTES: usize = 16;
+        let Reply::Described(Ok(described)) = reply else {
+            return 0;
+        };
+        let topics = described.partitions.iter();
+        topics
+            .map(|(name, partitions)| TOPIC_BYTES + name.len() + PARTITION_BYTES * partitions.len())
+            .sum()
+    }
+
     fn is_at_limit(reply: &Reply) -> bool {
         matches!(
             reply,

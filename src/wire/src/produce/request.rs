@@ -50,6 +50,15 @@ pub(super) const TOPIC_IDS_FROM: i16 = 13;
 impl ProduceRequest {
     /// Decodes a body of a version that is served.
     pub fn decode(version: i16, body: &Bytes) -> Result<ProduceRequest, WireError> {
+        Self::decode_within(version, body, decoded_bytes_max(body.len()))
+    }
+
+    /// Like [`Self::decode`], but fails if the result would take more than `bytes_max` bytes.
+    pub(crate) fn decode_within(
+        version: i16,
+        body: &Bytes,
+        bytes_max: usize,
+    ) -> Result<ProduceRequest, WireError> {
         let lengths = Lengths::of(version >= 9);
         let tag_bytes = usize::from(lengths == Lengths::Compact);
         let by_id = version >= TOPIC_IDS_FROM;
@@ -59,7 +68,7 @@ impl ProduceRequest {
             lengths.string_bytes_min()
         } + lengths.array_bytes_min()
             + tag_bytes;
-        let mut reader = Reader::new(body, decoded_bytes_max(body.len()));
+        let mut reader = Reader::new(body, bytes_max);
         let transactional_id = reader.nullable_str(lengths, body)?;
         let acks = reader.i16()?;
         let timeout_ms = reader.i32()?;

@@ -14,6 +14,7 @@
 //! The shapes are in `messages.txt`. No shape, no API: a test holds them against the API table.
 //! Nesting is bounded by the shapes, none of which is recursive.
 
+mod cost;
 mod parse;
 mod rewrite;
 mod shape;
@@ -31,6 +32,7 @@ use bytes::Bytes;
 use crate::api::ApiKey;
 use crate::error::WireError;
 use crate::primitives::Reader;
+pub use cost::working_bytes;
 use shape::{Shape, Table};
 
 /// A body may decode into so many times its own bytes. The most that a body without empty names

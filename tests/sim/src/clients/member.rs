@@ -126,8 +126,10 @@ impl Turn<'_> {
     }
 
     async fn ask(&self, request: Request) -> Option<Reply> {
-        let asks = vec![(self.protocol.group(), request)];
-        self.broker.ask_groups(asks).await.pop()?.ok()
+        self.broker
+            .ask_group(self.protocol.group(), request)
+            .await
+            .ok()
     }
 
     async fn beat_classic(&self) {

@@ -5,7 +5,7 @@ use super::{
     too_many_partitions,
 };
 use crate::BrokerError;
-use crate::config::{Listing, Overrides, topic_entries, topic_overrides};
+use crate::config::topic_overrides;
 use crate::metadata::change::Change;
 use crate::metadata::topic_name::{can_collide, check_topic_name, collision_key};
 use crate::metadata::{CreateTopic, CreateTopicOutcome, CreatedTopic};
@@ -57,15 +57,21 @@ impl Controller {
         let partitions = self.check_layout(topic)?;
         self.check_room(partitions, partitions)?;
         let partitions = i32::try_from(partitions).expect("bounded for each request");
+        let created = |id| CreatedTopic {
+            id,
+            partitions,
+            replication_factor: 1,
+            overrides: overrides.clone(),
+        };
         if validate_only {
-            return Ok((self.created(Uuid::nil(), partitions, &overrides), None));
+            return Ok((created(Uuid::nil()), None));
         }
         let mut id = fresh_id();
         if planted::is(Planted::TopicIdReused) {
             let bytes = topic.name.bytes().cycle().take(16).collect::<Vec<_>>();
             id = Uuid::from_slice(&bytes).unwrap_or(id);
         }
-        let created = self.created(id, partitions, &overrides);
+        let created = created(id);
         let change = Change::CreateTopic {
             id,
             name: topic.name.as_str().into(),
@@ -75,21 +81,6 @@ impl Controller {
         };
         self.take(&change);
         Ok((created, Some(change)))
-    }
-
-    fn created(&self, id: Uuid, partitions: i32, overrides: &Overrides) -> CreatedTopic {
-        let listing = Listing {
-            names: None,
-            synonyms: false,
-            documentation: false,
-        };
-        let configs = topic_entries(self.state.image().settings(), overrides, listing);
-        CreatedTopic {
-            id,
-            partitions,
-            replication_factor: 1,
-            configs,
-        }
     }
 
     fn check_name(&self, name: &str, taken: &BTreeMap<String, String>) -> Result<(), BrokerError> {

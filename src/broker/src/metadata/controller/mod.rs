@@ -57,6 +57,7 @@ impl<T> Decision<T> {
 }
 
 /// The metadata and what decides over it.
+#[derive(Clone)]
 pub(crate) struct Controller {
     state: MetadataState,
     generation: u64,

@@ -108,14 +108,17 @@ impl Broker {
     /// Takes these entries in, all or none.
     pub async fn create_acls(&self, acls: Vec<Acl>) -> Result<(), BrokerError> {
         Ok(self
-            .secure(|it, changes| it.create_acls(acls, changes))
+            .secure_batch(acls.len(), |it, changes| it.create_acls(acls, changes))
             .await??)
     }
 
     /// Takes out what each filter picks, and returns that.
     pub async fn delete_acls(&self, filters: Vec<AclFilter>) -> Result<Vec<Vec<Acl>>, BrokerError> {
-        self.secure(move |it, changes| it.delete_acls(&filters, changes))
-            .await
+        // Each filter is compared with every ACL.
+        let items = filters.len() * self.image().security().acls.len();
+        let decide =
+            move |it: &Controller, changes: &mut Changes| it.delete_acls(&filters, changes);
+        Ok(self.secure_batch(items, decide).await??)
     }
 
     /// Forgets the credentials of some users and mechanisms, and sets others.
@@ -124,8 +127,11 @@ impl Broker {
         deletions: Vec<(Arc<str>, i8)>,
         upsertions: Vec<Upsertion>,
     ) -> Result<AlteredCredentials, BrokerError> {
-        self.secure(|it, changes| it.alter_credentials(deletions, upsertions, changes))
-            .await
+        let items = deletions.len() + upsertions.len();
+        self.secure_batch(items, |it, changes| {
+            it.alter_credentials(deletions, upsertions, changes)
+        })
+        .await
     }
 
     /// Changes quotas; an outcome for each entity, in order.
@@ -134,6 +140,7 @@ impl Broker {
         alterations: Vec<QuotaAlteration>,
         validate_only: bool,
     ) -> Result<Vec<Refusable<()>>, BrokerError> {
+        let items = alterations.iter().map(|(_, quotas)| 1 + quotas.len()).sum();
         let decide = move |it: &Controller, changes: &mut Changes| {
             let altered = alterations.into_iter().map(|(entity, quotas)| {
                 let change = it.alter_quotas(&entity, quotas)?;
@@ -142,7 +149,7 @@ impl Broker {
             });
             altered.collect()
         };
-        self.secure(decide).await
+        self.secure_batch(items, decide).await
     }
 
     /// Keeps a fresh delegation token.
@@ -183,12 +190,21 @@ impl Broker {
         &self,
         decide: impl FnOnce(&Controller, &mut Changes) -> T + Send + 'static,
     ) -> Result<T, BrokerError> {
+        self.secure_batch(1, decide).await
+    }
+
+    /// Like [`Self::secure`], for a decision that handles `items` items.
+    async fn secure_batch<T: Send + 'static>(
+        &self,
+        items: usize,
+        decide: impl FnOnce(&Controller, &mut Changes) -> T + Send + 'static,
+    ) -> Result<T, BrokerError> {
         let decide = |it: &mut Controller| {
             let mut changes = Vec::new();
             let outcomes = decide(it, &mut changes);
             it.take_all(outcomes, changes.into_iter().map(Change::Secure).collect())
         };
-        self.inner.control(decide).await
+        self.inner.control_batch(items, decide).await
     }
 }
 
@@ -197,15 +213,38 @@ impl Controller {
         self.state.image().security()
     }
 
-    fn delete_acls(&self, filters: &[AclFilter], changes: &mut Changes) -> Vec<Vec<Acl>> {
+    fn delete_acls(
+        &self,
+        filters: &[AclFilter],
+        changes: &mut Changes,
+    ) -> Refusable<Vec<Vec<Acl>>> {
+        /// Comparisons of a filter with an ACL in one request: about a second, during which other changes wait.
+        const COMPARISONS_MAX: usize = 20_000_000;
+        /// Matches beyond one per ACL. The response lists an ACL once for each filter that matches it.
+        const REPEATED_MATCHES_MAX: usize = 10_000;
         let acls = &self.security().acls;
-        let picked: Vec<Vec<Acl>> = filters.iter().map(|filter| acls.matching(filter)).collect();
+        let too_many = || {
+            let message = "The filters match too many ACLs for one request. Send fewer filters.";
+            SecurityRefusal::Invalid(message.to_owned())
+        };
+        if filters.len() * acls.len() > COMPARISONS_MAX {
+            return Err(too_many());
+        }
+        let mut matches_left = acls.len() + REPEATED_MATCHES_MAX;
+        let mut picked = Vec::with_capacity(filters.len());
+        for filter in filters {
+            let matches = acls.matching(filter);
+            matches_left = matches_left
+                .checked_sub(matches.len())
+                .ok_or_else(too_many)?;
+            picked.push(matches);
+        }
         let gone: Vec<&Acl> = picked.iter().flatten().collect();
         for some in gone.chunks(ACLS_PER_CHANGE) {
             let some = some.iter().copied().cloned().collect();
             changes.push(SecurityChange::RemoveAcls(some));
         }
-        picked
+        Ok(picked)
     }
 
     fn create_acls(&self, mut acls: Vec<Acl>, changes: &mut Changes) -> Refusable<()> {

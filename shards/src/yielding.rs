@@ -1,0 +1,84 @@
+//! Cooperative yielding for loops whose length a client controls.
+//!
+//! A shard runs one task at a time, so a long loop delays every other connection on it. The helpers here count
+//! items instead of reading a clock, which keeps simulated runs deterministic.
+
+use crate::task::yield_now;
+
+/// Units of work between two yields. A unit is one small item: about a microsecond, or a few allocations.
+const UNITS_PER_SLICE: usize = 256;
+
+/// A counter that yields to the shard's other tasks after each slice of work.
+///
+/// ```
+/// # use tailwater_shards::{YieldBudget, sim::Simulation};
+/// # Simulation::new(1).run(async {
+/// let mut budget = YieldBudget::default();
+/// for _partition in 0..10_000 {
+///     budget.spend(1).await;
+/// }
+/// # });
+/// ```
+#[derive(Debug, Default)]
+pub struct YieldBudget {
+    spent: usize,
+}
+
+impl YieldBudget {
+    /// Records `units` of work, and yields if that completes a slice. A short loop never yields.
+    pub async fn spend(&mut self, units: usize) {
+        self.spent = self.spent.saturating_add(units);
+        if self.spent >= UNITS_PER_SLICE {
+            self.spent = 0;
+            yield_now().await;
+        }
+    }
+}
+
+/// Variants of [`Iterator`]'s consuming methods that yield between slices of items.
+#[allow(async_fn_in_trait, reason = "futures never leave their shard")]
+pub trait YieldingIterator: Iterator + Sized {
+    /// Collects the items, counting each as one unit of work.
+    async fn collect_yielding<C: Default + Extend<Self::Item>>(self) -> C {
+        self.collect_weighted(|_| 0).await
+    }
+
+    /// Collects the items, counting each as one unit of work plus the number of `children` nested in it.
+    async fn collect_weighted<C: Default + Extend<Self::Item>>(
+        self,
+        children: impl Fn(&Self::Item) -> usize,
+    ) -> C {
+        let (mut all, mut budget) = (C::default(), YieldBudget::default());
+        for item in self {
+            let units = 1 + children(&item);
+            all.extend([item]);
+            budget.spend(units).await;
+        }
+        all
+    }
+
+    /// Splits the items into those for which `predicate` holds and the others.
+    async fn partition_yielding(
+        self,
+        mut predicate: impl FnMut(&Self::Item) -> bool,
+    ) -> (Vec<Self::Item>, Vec<Self::Item>) {
+        let (mut matching, mut others) = (Vec::new(), Vec::new());
+        let mut budget = YieldBudget::default();
+        for item in self {
+            match predicate(&item) {
+                true => matching.push(item),
+                false => others.push(item),
+            }
+            budget.spend(1).await;
+        }
+        (matching, others)
+    }
+
+    /// Returns the items for which `predicate` holds. Unlike a `filter` before
+    /// [`collect_yielding`](Self::collect_yielding), this also counts the items that it drops.
+    async fn filter_yielding(self, predicate: impl FnMut(&Self::Item) -> bool) -> Vec<Self::Item> {
+        self.partition_yielding(predicate).await.0
+    }
+}
+
+impl<I: Iterator> YieldingIterator for I {}

@@ -1,0 +1,111 @@
+//! Limits the time and memory that validating the batches of one Produce request takes on a shard.
+//!
+//! A few kilobytes can decompress to 128 MiB, and a request can hold thousands of batches. Validation therefore
+//! runs in slices with a yield in between, and a batch that exceeds a whole slice goes to a worker thread.
+
+use tailwater_record::{BatchHeader, Codec, Limits};
+
+use super::ProduceRefusal;
+use crate::config::{Compression, TopicConfig};
+
+/// Work in one slice, in bytes of records read.
+const SLICE_BYTES: usize = 2 << 20;
+
+/// The least that any batch counts for, in bytes.
+const BATCH_BYTES_MIN: usize = 4 << 10;
+
+/// The compression ratio that a batch's first attempt allows for.
+const EXPECTED_RATIO: usize = 16;
+
+/// Memory that the results of one request may take beyond its frame, in bytes: batches that grew when they were
+/// recompressed, and error messages.
+const GROWTH_BYTES_MAX: usize = 16 << 20;
+
+/// The share of a slice that one attempt to validate a batch may use.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Attempt {
+    /// As much as a batch of this size usually needs.
+    Usual,
+    /// All that is left of the slice.
+    WholeSlice,
+}
+
+/// The remaining work of the current slice, and the memory growth of the request so far.
+#[derive(Debug)]
+pub(super) struct CheckBudget {
+    left_bytes: usize,
+    grown_bytes: usize,
+}
+
+impl Default for CheckBudget {
+    fn default() -> Self {
+        Self {
+            left_bytes: SLICE_BYTES,
+            grown_bytes: 0,
+        }
+    }
+}
+
+impl CheckBudget {
+    /// Starts a new slice. The caller has just yielded.
+    pub(super) fn next_slice(&mut self) {
+        self.left_bytes = SLICE_BYTES;
+    }
+
+    /// Reserves work for validating `batch` and returns the limits that keep it within that, or `None` if the
+    /// current slice has too little left.
+    #[inline]
+    pub(super) fn reserve(
+        &mut self,
+        batch: &[u8],
+        config: &TopicConfig,
+        attempt: Attempt,
+    ) -> Option<Limits> {
+        // Validation rejects a malformed batch before it decompresses anything.
+        let codec = BatchHeader::peek_codec(batch).unwrap_or(Codec::None);
+        let weight = recompression_weight(codec, config.compression);
+        let available = self.left_bytes / weight;
+        let wanted = match (codec, attempt) {
+            (Codec::None, _) => batch.len(),
+            (_, Attempt::Usual) => (batch.len() * EXPECTED_RATIO).min(SLICE_BYTES / weight),
+            (_, Attempt::WholeSlice) => available,
+        };
+        let wanted = wanted.max(batch.len()).max(BATCH_BYTES_MIN);
+        if wanted > available {
+            return None;
+        }
+        self.left_bytes -= wanted * weight;
+        Some(Limits {
+            decompressed_bytes_max: wanted as u64,
+            ..Limits::default()
+        })
+    }
+
+    /// Returns whether the request's results have used up their memory. Its remaining batches are then rejected
+    /// with a retriable error, unchecked.
+    pub(super) fn is_out_of_memory(&self) -> bool {
+        self.grown_bytes > GROWTH_BYTES_MAX
+    }
+
+    /// Records that a batch of `before_bytes` has `after_bytes` after validation.
+    pub(super) fn add_batch(&mut self, before_bytes: usize, after_bytes: usize) {
+        self.grown_bytes += after_bytes.saturating_sub(before_bytes);
+    }
+
+    /// Records the messages of a rejected batch, which the response copies once more.
+    pub(super) fn add_rejection(&mut self, rejection: &ProduceRefusal) {
+        let per_record = rejection.record_errors.iter().map(|(_, message)| message);
+        let messages = per_record.chain([&rejection.message]).flatten();
+        self.grown_bytes += 3 * messages.map(String::len).sum::<usize>();
+    }
+}
+
+/// Returns the cost of a byte in a batch of `codec`, relative to only reading it.
+fn recompression_weight(codec: Codec, wanted: Compression) -> usize {
+    match (wanted, codec) {
+        (Compression::Gzip(_), Codec::Gzip) | (Compression::Zstd(_), Codec::Zstd) => 1,
+        (Compression::Zstd(10..), _) => 256,
+        (Compression::Gzip(_) | Compression::Zstd(4..), _) => 16,
+        _ => 1,
+    }
+}
