@@ -11,7 +11,6 @@ use tailwater_security::tls::{Secret, ServerTls};
 use tailwater_shadow::ShadowConfig;
 use tailwater_shards::{Engine, Poll};
 
-use crate::error::StartError;
 use crate::identity::host_and_port;
 use crate::memory::MemoryPlan;
 use crate::request_memory::large_frames_bytes;
@@ -216,20 +215,17 @@ impl ServerConfig {
         self.limits.request_bytes_max.min(held)
     }
 
-    /// Refuses a request size that was asked for and cannot be had.
-    ///
-    /// # Errors
-    /// One sentence with both sizes.
-    pub(crate) fn check_request_bytes(&self) -> Result<(), StartError> {
-        let asked = self.limits.request_bytes_max;
-        let most = self.request_bytes_max();
-        if !self.broker.contains_key(REQUEST_BYTES_MAX) || asked <= most {
-            return Ok(());
+    /// Logs a warning if `socket.request.max.bytes` was set above what a shard's memory allows.
+    pub(crate) fn warn_if_request_bytes_clamped(&self) {
+        let (value, limit) = (self.limits.request_bytes_max, self.request_bytes_max());
+        if self.broker.contains_key(REQUEST_BYTES_MAX) && value > limit {
+            tracing::warn!(
+                key = REQUEST_BYTES_MAX,
+                value,
+                limit,
+                "request size limit clamped; raise --memory or lower --shards for larger requests"
+            );
         }
-        Err(StartError::Config(format!(
-            "{REQUEST_BYTES_MAX}={asked} is more than the {most} bytes that requests may take of \
-             one shard's memory; raise the memory, or lower it or the number of shards"
-        )))
     }
 }
 
@@ -270,7 +266,6 @@ pub(crate) mod tests {
     #[test]
     fn clients_are_told_the_request_size_that_memory_allows() {
         let small = config(64 << 20, None);
-        assert!(small.check_request_bytes().is_ok());
         let told = small.broker_pairs();
         assert_eq!(told.get(REQUEST_BYTES_MAX), Some(&(7 << 20).to_string()));
         let large = config(4 << 30, None);
@@ -279,15 +274,13 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_request_size_that_was_set_and_cannot_be_had_is_refused() {
-        assert!(
-            config(64 << 20, Some(7 << 20))
-                .check_request_bytes()
-                .is_ok()
+    fn a_request_size_above_what_memory_allows_is_clamped() {
+        let config = config(64 << 20, Some(8 << 20));
+        assert_eq!(config.request_bytes_max(), 7 << 20);
+        let described = config.broker_pairs();
+        assert_eq!(
+            described.get(REQUEST_BYTES_MAX),
+            Some(&(7 << 20).to_string())
         );
-        let refused = config(64 << 20, Some(8 << 20)).check_request_bytes();
-        let said = refused.unwrap_err().to_string();
-        assert!(said.contains("socket.request.max.bytes=8388608"), "{said}");
-        assert!(said.contains("7340032"), "{said}");
     }
 }

@@ -108,9 +108,9 @@ impl Program {
             ));
         }
         config.check_addresses()?;
-        config.check_request_bytes()?;
+        config.warn_if_request_bytes_clamped();
         let settings = BrokerSettings::from_pairs(&config.broker_pairs())
-            .and_then(|settings| {
+            .map(|settings| {
                 let bytes_max = boot::storage_config(&config, &settings).batch_bytes_max();
                 settings.with_batches_up_to(bytes_max)
             })

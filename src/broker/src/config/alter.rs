@@ -54,14 +54,10 @@ impl Alteration {
     }
 
     /// What the broker has afterwards.
-    pub(crate) fn of_broker(
-        &self,
-        current: &Overrides,
-        batch_bytes_max: i32,
-    ) -> Result<Overrides, BrokerError> {
+    pub(crate) fn of_broker(&self, current: &Overrides) -> Result<Overrides, BrokerError> {
         match self {
-            Self::Replace(entries) => broker_values(entries, batch_bytes_max),
-            Self::Operations(operations) => alter_broker(current, operations, batch_bytes_max),
+            Self::Replace(entries) => broker_values(entries),
+            Self::Operations(operations) => alter_broker(current, operations),
         }
     }
 }
@@ -82,7 +78,7 @@ pub(crate) fn topic_overrides(
             return Err(unknown_topic_config(name));
         };
         let text = value.as_deref().unwrap_or_default();
-        let value = key.key.parse_within(text, settings.batch_bytes_max)?;
+        let value = key.key.parse_stored(text)?;
         overrides.insert(name.clone(), value);
     }
     check_lags(&overrides, settings)?;
@@ -130,10 +126,7 @@ pub(crate) fn alter_topic(
             }
             SET => {
                 let key = key.ok_or_else(|| unknown_topic_config(name))?;
-                overrides.insert(
-                    name.clone(),
-                    key.key.parse_within(text, settings.batch_bytes_max)?,
-                );
+                overrides.insert(name.clone(), key.key.parse_stored(text)?);
             }
             operation => {
                 let kind = key.map(|key| key.key.kind);
@@ -144,7 +137,7 @@ pub(crate) fn alter_topic(
                     .unwrap_or_default();
                 let list = merged_list(name, kind, operation, &list, text)?;
                 let key = key.ok_or_else(|| unknown_topic_config(name))?;
-                overrides.insert(name.clone(), key.key.parse(&list)?);
+                overrides.insert(name.clone(), key.key.parse_stored(&list)?);
             }
         }
     }
@@ -153,11 +146,7 @@ pub(crate) fn alter_topic(
 }
 
 /// Applies operations to the broker's values set while it runs.
-fn alter_broker(
-    current: &Overrides,
-    operations: &[Operation],
-    batch_bytes_max: i32,
-) -> Result<Overrides, BrokerError> {
+fn alter_broker(current: &Overrides, operations: &[Operation]) -> Result<Overrides, BrokerError> {
     check_operations(operations)?;
     let mut values = current.clone();
     for (name, operation, value) in operations {
@@ -167,13 +156,13 @@ fn alter_broker(
                 values.remove(name);
             }
             SET => {
-                values.insert(name.clone(), broker_value(name, text, batch_bytes_max)?);
+                values.insert(name.clone(), broker_value(name, text)?);
             }
             operation => {
                 let kind = dynamic_key(name).map(|key| key.kind);
                 let list = values.get(name).cloned().unwrap_or_default();
                 let list = merged_list(name, kind, operation, &list, text)?;
-                values.insert(name.clone(), broker_value(name, &list, batch_bytes_max)?);
+                values.insert(name.clone(), broker_value(name, &list)?);
             }
         }
     }
@@ -181,10 +170,7 @@ fn alter_broker(
 }
 
 /// Checks a whole set of the broker's values, as AlterConfigs brings it.
-fn broker_values(
-    entries: &[(String, Option<String>)],
-    batch_bytes_max: i32,
-) -> Result<Overrides, BrokerError> {
+fn broker_values(entries: &[(String, Option<String>)]) -> Result<Overrides, BrokerError> {
     let mut values = Overrides::new();
     for (name, value) in entries {
         let Some(text) = value else {
@@ -192,19 +178,19 @@ fn broker_values(
                 "Null value not supported for broker configs: {name}"
             )));
         };
-        values.insert(name.clone(), broker_value(name, text, batch_bytes_max)?);
+        values.insert(name.clone(), broker_value(name, text)?);
     }
     Ok(values)
 }
 
-fn broker_value(name: &str, text: &str, batch_bytes_max: i32) -> Result<String, BrokerError> {
+fn broker_value(name: &str, text: &str) -> Result<String, BrokerError> {
     let Some(key) = dynamic_key(name) else {
         return Err(BrokerError::InvalidRequest(format!(
             "Cannot update these configs dynamically: [{name}]"
         )));
     };
     // Kafka answers a bad value of a broker's key with INVALID_REQUEST, a topic's with INVALID_CONFIG.
-    key.parse_within(text, batch_bytes_max)
+    key.parse_stored(text)
         .map_err(|error| BrokerError::InvalidRequest(error.to_string()))
 }
 
@@ -254,13 +240,10 @@ fn merged_list(
         .map(str::trim)
         .filter(|word| !word.is_empty());
     if operation == APPEND {
-        for word in changes {
-            if !words.contains(&word) {
-                words.push(word);
-            }
-        }
+        let mut present: BTreeSet<&str> = words.iter().copied().collect();
+        words.extend(changes.filter(|word| present.insert(word)));
     } else {
-        let gone: Vec<&str> = changes.collect();
+        let gone: BTreeSet<&str> = changes.collect();
         words.retain(|word| !gone.contains(word));
     }
     Ok(words.join(","))

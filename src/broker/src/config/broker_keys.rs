@@ -83,7 +83,12 @@ pub(super) fn broker_key(name: &str) -> Option<&'static BrokerKey> {
 
 /// Whether listeners can differ in it.
 fn differs(name: &str) -> bool {
-    let ours = ["ssl.", "sasl.", "connections.max.reauth.ms"];
+    let ours = [
+        "ssl.",
+        "sasl.",
+        "connections.max.reauth.ms",
+        "principal.builder.class",
+    ];
     ours.iter().any(|prefix| name.starts_with(prefix))
 }
 

@@ -3,6 +3,7 @@
 use super::ConfigSource;
 use super::broker_keys::{broker_key, broker_keys, is_of_old_kafka, unknown_name};
 use super::key::{ConfigType, Effect, Key};
+use super::plugins;
 use super::topic_keys::topic_key;
 use crate::BrokerError;
 use std::collections::BTreeMap;
@@ -60,8 +61,8 @@ pub struct BrokerSettings {
     pub mutation_window: Duration,
     /// `group.*`, `offset.metadata.max.bytes` and `offsets.retention.*`.
     pub groups: GroupConfig,
-    /// The largest batch that storage can hold: no larger `max.message.bytes` can be set, and one
-    /// that was set when storage could hold more counts as this.
+    /// The largest batch that storage can hold, in bytes. A larger `max.message.bytes` is stored as
+    /// it was set and clamped to this, so it takes effect once the WAL is large enough.
     pub batch_bytes_max: i32,
 }
 
@@ -83,7 +84,9 @@ impl BrokerSettings {
             let Some(key) = broker_key(name) else {
                 return Err(unknown_name(name));
             };
-            statics.insert(name.clone(), key.key.parse(raw)?);
+            let value = key.key.parse(raw)?;
+            plugins::check(name, key.key.name, &value)?;
+            statics.insert(name.clone(), value);
         }
         Ok(Self::new(
             statics,
@@ -93,22 +96,39 @@ impl BrokerSettings {
         ))
     }
 
-    /// The same settings over storage that holds no larger batch than this.
-    ///
-    /// # Errors
-    /// `InvalidConfig` when they ask for more, with a sentence that names the key.
-    pub fn with_batches_up_to(self, bytes_max: usize) -> Result<Self, BrokerError> {
-        let batch_bytes_max = i32::try_from(bytes_max).unwrap_or(i32::MAX);
-        for (name, value) in &self.statics {
-            let key = broker_key(name).expect("checked when it was set");
-            key.key.parse_within(value, batch_bytes_max)?;
-        }
+    /// Returns the same settings with batch size limits clamped to `bytes_max`.
+    #[must_use]
+    pub fn with_batches_up_to(self, bytes_max: usize) -> Self {
         let mut settings = Self {
-            batch_bytes_max,
+            batch_bytes_max: i32::try_from(bytes_max).unwrap_or(i32::MAX),
             ..self
         };
         settings.groups = settings.group_config();
-        Ok(settings)
+        settings
+    }
+
+    /// Returns the entries of `values` that exceed the largest batch and are clamped to it.
+    pub(crate) fn clamped<'a>(
+        &self,
+        values: &'a BTreeMap<String, String>,
+    ) -> impl Iterator<Item = (&'a String, &'a String)> {
+        let bytes_max = self.batch_bytes_max;
+        values.iter().filter(move |(name, value)| {
+            let key = topic_key(name).map(|key| &key.key);
+            let key = key.or_else(|| dynamic_key(name));
+            key.is_some_and(|key| key.is_over(value, bytes_max))
+        })
+    }
+
+    /// Returns the key that `name` sets, without listener and mechanism prefixes. `None` for unknown
+    /// names and for the free-form keys of plug-ins (`rsm.config.*`).
+    pub fn base_name(name: &str) -> Option<&'static str> {
+        Some(broker_key(name)?.key.name).filter(|name| !name.is_empty())
+    }
+
+    /// Returns whether the key exists and changes this broker's behaviour.
+    pub fn has_effect(name: &str) -> bool {
+        broker_key(name).is_some_and(|key| key.key.effect == Effect::Works)
     }
 
     /// Whether there is a key of that name.

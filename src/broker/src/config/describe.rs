@@ -122,10 +122,13 @@ fn entry(
     value: Option<String>,
     source: ConfigSource,
     read_only: bool,
-    synonyms: Vec<(String, Option<String>, ConfigSource)>,
+    mut synonyms: Vec<(String, Option<String>, ConfigSource)>,
     listing: Listing<'_>,
 ) -> ConfigEntry {
     let sensitive = key.kind == ConfigType::Password;
+    if sensitive {
+        synonyms.iter_mut().for_each(|(_, value, _)| *value = None);
+    }
     ConfigEntry {
         name: key.name.to_owned(),
         value: value.filter(|_| !sensitive),

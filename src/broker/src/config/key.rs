@@ -22,7 +22,7 @@ pub(super) const ANY: Check = Check::Any;
 /// What stands for a password, which is not kept: nothing here needs one.
 const HIDDEN: &str = "[hidden]";
 
-/// The longest value, as in Kafka's metadata.
+/// The longest value that can be stored in metadata, as in Kafka. Static values have no limit.
 const VALUE_BYTES_MAX: usize = i16::MAX as usize;
 
 /// The largest size of a batch: a topic's, and the broker's default for it.
@@ -179,12 +179,6 @@ impl Key {
     /// `InvalidConfig` in Kafka's words; or, for a value that would promise what does not hold, in ours.
     pub(super) fn parse(&self, raw: &str) -> Result<String, BrokerError> {
         let text = raw.trim();
-        if text.len() > VALUE_BYTES_MAX {
-            return Err(BrokerError::InvalidConfig(format!(
-                "The configuration value cannot be added because it exceeds the maximum value size of \
-                 {VALUE_BYTES_MAX} bytes."
-            )));
-        }
         let value = match self.kind {
             ConfigType::Boolean => self.parse_boolean(text, raw)?,
             ConfigType::Int | ConfigType::Short | ConfigType::Long => {
@@ -209,24 +203,18 @@ impl Key {
         Ok(value)
     }
 
-    /// As [`Key::parse`], and for the largest size of a batch: no more than storage can hold.
+    /// Parses a value that will be stored in metadata.
     ///
     /// # Errors
-    /// As [`Key::parse`].
-    pub(super) fn parse_within(
-        &self,
-        raw: &str,
-        batch_bytes_max: i32,
-    ) -> Result<String, BrokerError> {
-        let value = self.parse(raw)?;
-        if self.is_over(&value, batch_bytes_max) {
-            let why = format!(
-                "Value must be no more than {batch_bytes_max}: a batch must fit one file of the \
-                 write-ahead log, whose size is a part of --wal-size"
-            );
-            return Err(self.invalid(&value, &why));
+    /// As [`Key::parse`], or `InvalidConfig` if the value is too long.
+    pub(super) fn parse_stored(&self, raw: &str) -> Result<String, BrokerError> {
+        if raw.trim().len() > VALUE_BYTES_MAX {
+            return Err(BrokerError::InvalidConfig(format!(
+                "The configuration value cannot be added because it exceeds the maximum value size of \
+                 {VALUE_BYTES_MAX} bytes."
+            )));
         }
-        Ok(value)
+        self.parse(raw)
     }
 
     /// Whether a value that was parsed is a size of batches larger than storage can hold.
@@ -283,7 +271,9 @@ impl Key {
     }
 
     fn parse_double(&self, text: &str, raw: &str) -> Result<String, BrokerError> {
-        let Ok(number) = text.parse::<f64>() else {
+        // Java allows a type suffix, as in 0.5d.
+        let digits = text.strip_suffix(['d', 'D', 'f', 'F']).unwrap_or(text);
+        let Ok(number) = digits.parse::<f64>() else {
             return Err(self.invalid(raw, "Not a number of type DOUBLE"));
         };
         let shown = canonical_double(number);

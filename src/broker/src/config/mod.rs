@@ -8,6 +8,7 @@ mod describe;
 mod double;
 mod group_keys;
 mod key;
+mod plugins;
 mod server_keys;
 mod text_tables;
 mod topic_config;

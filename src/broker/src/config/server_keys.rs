@@ -53,7 +53,7 @@ pub(super) const SERVER_KEYS: &[BrokerKey] = &[
         LIST,
         "",
         ANY,
-        "What is kept elsewhere cannot be read here: write the values themselves, or set them in the environment.",
+        "Kafka's file, directory and environment providers are resolved while the configuration is loaded, and are not listed here.",
     )),
     of(Key::works(
         "connections.max.idle.ms",

@@ -156,6 +156,12 @@ fn what_changes_nothing_is_kept_and_told_as_without_effect() {
     assert!(threads.documentation.unwrap().contains("no effect"));
     let password = entry(&entries, "ssl.key.password");
     assert_eq!((password.value, password.sensitive), (None, true));
+    assert!(
+        password
+            .synonyms
+            .iter()
+            .all(|(_, value, _)| value.is_none())
+    );
     assert!(!entries.iter().any(|entry| entry.name.contains("rsm")));
 }
 
@@ -195,7 +201,7 @@ fn a_topic_that_asks_for_flushes_is_not_write_cached() {
 fn values_are_judged_by_type_and_bounds_as_kafka_does() {
     let refuse = |name: &str, value: &str| {
         let key = topic_keys::topic_key(name).unwrap();
-        key.key.parse(value).unwrap_err().to_string()
+        key.key.parse_stored(value).unwrap_err().to_string()
     };
     assert_eq!(
         refuse("preallocate", "maybe"),

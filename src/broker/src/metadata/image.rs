@@ -1,5 +1,6 @@
 //! The metadata as of one version: immutable, shared by all shards.
 
+use super::limits::config_usage;
 use super::security::{Security, SecurityChange};
 use super::{OFFSETS_TOPIC, Origin, Phase, TRANSACTIONS_TOPIC, TopicKey, TopicTarget};
 use crate::BrokerError;
@@ -68,6 +69,8 @@ pub struct MetadataImage {
     by_name: RedBlackTreeMapSync<Arc<str>, Arc<Topic>>,
     by_id: RedBlackTreeMapSync<Uuid, Arc<Topic>>,
     partitions: usize,
+    /// Bytes of config names and values over all topics.
+    topic_config_bytes: usize,
     settings: Arc<BrokerSettings>,
     security: Arc<Security>,
     /// Another one whenever somebody may do something else than before.
@@ -97,6 +100,7 @@ impl MetadataImage {
             by_name: RedBlackTreeMapSync::new_sync(),
             by_id: RedBlackTreeMapSync::new_sync(),
             partitions: 0,
+            topic_config_bytes: 0,
             settings,
             security: Arc::default(),
             access_version: 0,
@@ -168,6 +172,11 @@ impl MetadataImage {
         self.partitions
     }
 
+    /// Returns the bytes of config names and values over all topics.
+    pub(crate) fn topic_config_bytes(&self) -> usize {
+        self.topic_config_bytes
+    }
+
     /// Looks a name up for a request.
     pub fn resolve_name(&self, name: &str) -> TopicTarget {
         self.topic(name).map_or(TopicTarget::UnknownName, |topic| {
@@ -187,7 +196,9 @@ impl MetadataImage {
         if let Some(old) = self.by_id.get(&topic.id) {
             assert_eq!(old.name, topic.name, "a topic keeps its name");
             self.partitions -= usize::try_from(old.partitions).expect("never negative");
+            self.topic_config_bytes -= config_usage(&old.overrides).bytes;
         }
+        self.topic_config_bytes += config_usage(&topic.overrides).bytes;
         self.partitions += usize::try_from(topic.partitions).expect("never negative");
         self.by_name.insert_mut(topic.name.clone(), topic.clone());
         self.by_id.insert_mut(topic.id, topic);
@@ -199,6 +210,7 @@ impl MetadataImage {
         self.by_id.remove_mut(&id);
         self.by_name.remove_mut(&topic.name);
         self.partitions -= usize::try_from(topic.partitions).expect("never negative");
+        self.topic_config_bytes -= config_usage(&topic.overrides).bytes;
         Some(topic)
     }
 
@@ -235,5 +247,9 @@ impl MetadataImage {
             assert!(Arc::ptr_eq(same, topic), "both indexes hold the same topic");
         }
         assert_eq!(partitions, self.partitions, "the sum of partitions is kept");
+        let config_bytes = self
+            .topics()
+            .map(|topic| config_usage(&topic.overrides).bytes);
+        assert_eq!(config_bytes.sum::<usize>(), self.topic_config_bytes);
     }
 }

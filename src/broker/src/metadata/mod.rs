@@ -3,6 +3,7 @@
 mod change;
 mod controller;
 mod image;
+mod limits;
 mod origin;
 pub mod security;
 mod service;

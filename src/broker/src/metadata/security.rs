@@ -11,6 +11,7 @@ use tailwater_security::{
     QuotaKey, QuotaTable, ResourceType, Scram, Shape, Token,
 };
 
+use super::limits::{Usage, acl_bytes, credential_bytes, entity_bytes};
 use crate::BrokerError;
 use crate::codec::{Decoder, Encoder};
 
@@ -31,6 +32,10 @@ pub struct Security {
     pub tokens: Map<Arc<str>, Arc<Token>>,
     /// How much users, clients and addresses may use.
     pub quotas: QuotaTable,
+    /// Running totals for the limits in [`super::limits`].
+    pub(super) acl_usage: Usage,
+    pub(super) credential_usage: Usage,
+    pub(super) quota_usage: Usage,
     /// What credentials look like to who asks for one: few differ.
     shapes: Arc<BTreeSet<(Scram, Shape)>>,
     /// What the salts of users are made with that are not there. Set with the first credential.
@@ -50,6 +55,9 @@ impl Default for Security {
             credentials: Map::new_sync(),
             tokens: Map::new_sync(),
             quotas: QuotaTable::default(),
+            acl_usage: Usage::default(),
+            credential_usage: Usage::default(),
+            quota_usage: Usage::default(),
             shapes: Arc::default(),
             secret: [0; SECRET_BYTES],
         }
@@ -118,9 +126,15 @@ impl Security {
     /// Setting what is set and removing what is gone are no faults: replay may meet them.
     pub(crate) fn apply(&mut self, change: &SecurityChange) {
         match change {
-            SecurityChange::AddAcls(acls) => acls.iter().for_each(|acl| self.acls.insert(acl)),
-            SecurityChange::RemoveAcls(acls) => acls.iter().for_each(|acl| self.acls.remove(acl)),
+            SecurityChange::AddAcls(acls) => self.update_acls(acls, Acls::insert),
+            SecurityChange::RemoveAcls(acls) => self.update_acls(acls, Acls::remove),
             SecurityChange::SetCredential(user, mechanism, credential) => {
+                self.credential_usage = self.with_credential(
+                    self.credential_usage,
+                    user,
+                    *mechanism,
+                    credential.as_ref(),
+                );
                 let key = (Arc::clone(user), *mechanism);
                 match credential {
                     Some(credential) => {
@@ -144,9 +158,43 @@ impl Security {
                 self.tokens.remove_mut(id);
             }
             SecurityChange::SetQuotas(entity, quotas) => {
+                self.quota_usage = self.with_quotas(self.quota_usage, entity, quotas);
                 self.quotas.set(entity.clone(), quotas.clone());
             }
         }
+    }
+
+    fn update_acls(&mut self, acls: &[Acl], update: fn(&mut Acls, &Acl)) {
+        for acl in acls {
+            let before = self.acls.len();
+            update(&mut self.acls, acl);
+            let (after, bytes) = (self.acls.len(), Some(acl_bytes(acl)));
+            let (old, new) = (
+                bytes.filter(|_| after < before),
+                bytes.filter(|_| after > before),
+            );
+            self.acl_usage = self.acl_usage.replacing(old, new);
+        }
+    }
+
+    /// Returns `usage` after the user's stored credential is replaced or deleted.
+    pub(super) fn with_credential(
+        &self,
+        usage: Usage,
+        user: &Arc<str>,
+        mechanism: Scram,
+        new: Option<&Credential>,
+    ) -> Usage {
+        let old = self.credentials.get(&(Arc::clone(user), mechanism));
+        let bytes = |credential| credential_bytes(user, credential);
+        usage.replacing(old.map(bytes), new.map(bytes))
+    }
+
+    /// Returns `usage` after the entity's stored quotas are replaced.
+    pub(super) fn with_quotas(&self, usage: Usage, entity: &Entity, new: &Quotas) -> Usage {
+        let bytes = entity_bytes(entity);
+        let old = self.quotas.of(entity).map(|_| bytes);
+        usage.replacing(old, (!new.is_empty()).then_some(bytes))
     }
 
     /// All of it as changes from nothing: what a snapshot holds.
@@ -407,6 +455,8 @@ mod tests {
             .for_each(|change| again.apply(change));
         assert_eq!(again.changes(), security.changes());
         assert_eq!(again.acls.len(), 1);
+        let usage = |of: &Security| [of.acl_usage, of.credential_usage, of.quota_usage];
+        assert_eq!(usage(&again), usage(&security));
     }
 
     #[test]

@@ -98,6 +98,7 @@ pub(crate) async fn control(broker: Rc<Inner>, request: ControllerRequest) -> Co
     let service = broker.controller.as_ref().expect("only shard 0 is asked");
     let _turn = service.turn.acquire(1).await;
     let Decision { outcomes, changes } = request.0(&mut service.controller.borrow_mut());
+    warn_if_clamped(service.controller.borrow().state().image(), &changes);
     for change in &changes {
         broker.storage.append_metadata(change.encode());
     }
@@ -109,6 +110,31 @@ pub(crate) async fn control(broker: Rc<Inner>, request: ControllerRequest) -> Co
         publish(&broker, service, changes).await;
     }
     Ok(outcomes)
+}
+
+/// Logs one warning if the changes set a batch size limit above what storage can hold.
+fn warn_if_clamped(image: &MetadataImage, changes: &[Change]) {
+    let settings = image.settings();
+    let mut clamped = changes.iter().filter_map(|change| {
+        let (topic, configs) = match change {
+            Change::CreateTopic { id, overrides, .. }
+            | Change::CreateShadow { id, overrides, .. }
+            | Change::SetTopicOverrides { id, overrides } => (image.topic_by_id(*id), overrides),
+            Change::SetBrokerValues { values, .. } => (None, values),
+            _ => return None,
+        };
+        Some((topic, settings.clamped(configs).next()?))
+    });
+    if let Some((topic, (key, value))) = clamped.next() {
+        tracing::warn!(
+            topic = topic.map(|topic| &*topic.name),
+            %key,
+            %value,
+            limit = settings.batch_bytes_max,
+            more_topics = clamped.count(),
+            "batch size limit clamped; raise --wal-size for larger batches"
+        );
+    }
 }
 
 /// Whether the bug of this change's kind is planted: it is answered before it is durable.

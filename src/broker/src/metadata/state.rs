@@ -62,8 +62,7 @@ impl MetadataState {
         Ok(state)
     }
 
-    /// One sentence about what was set when storage could hold larger batches, if anything was.
-    /// It counts as what storage can hold now.
+    /// Returns a warning that names the batch size limits that are clamped to what storage can hold.
     pub fn too_large_batches(&self) -> Option<String> {
         let settings = self.image.settings();
         let is_over = |value: Option<&str>| {
@@ -89,8 +88,8 @@ impl MetadataState {
         }
         (!set.is_empty()).then(|| {
             format!(
-                "{} allowed larger batches than the {} bytes that now fit one file of the \
-                 write-ahead log (--wal-size): larger ones are refused",
+                "{} clamped to {} bytes, the largest batch that fits one file of the write-ahead \
+                 log; raise --wal-size for larger batches",
                 set.join(", "),
                 settings.batch_bytes_max
             )

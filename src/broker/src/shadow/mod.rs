@@ -47,7 +47,8 @@ impl Broker {
         ask(&self.inner, move |it| Ok(it.raise_epochs(&epochs))).await
     }
 
-    /// Those of a source's configurations that a topic can have here, and the others as `NAME=VALUE`.
+    /// Returns the source's configs that a topic can have here, and a note on each one that is dropped
+    /// (`NAME=VALUE`) or clamped.
     pub fn usable_overrides(
         &self,
         configs: &[(String, String)],
@@ -61,6 +62,10 @@ impl Broker {
                 Err(_) => left_out.push(format!("{name}={value}")),
             }
         }
+        let limit = settings.batch_bytes_max;
+        left_out.extend(settings.clamped(&overrides).map(|(name, value)| {
+            format!("{name}={value} (clamped to {limit}; raise --wal-size for larger batches)")
+        }));
         (overrides, left_out)
     }
 }

@@ -77,7 +77,7 @@ impl Machine {
     pub(super) fn bounded(seed: u64, shards: u16) -> Self {
         let settings = BrokerSettings::from_pairs(&BTreeMap::new()).unwrap();
         let bounded = settings.with_batches_up_to(storage_config().batch_bytes_max());
-        Self::with_settings(seed, shards, bounded.unwrap())
+        Self::with_settings(seed, shards, bounded)
     }
 
     pub(super) fn with_settings(seed: u64, shards: u16, settings: BrokerSettings) -> Self {

@@ -6,7 +6,7 @@ use kafka_protocol::messages::incremental_alter_configs_request::{
 };
 use kafka_protocol::messages::{DescribeConfigsRequest, IncrementalAlterConfigsRequest};
 use kafka_protocol::protocol::StrBytes;
-use tailwater_server::{Program, ServerConfig};
+use tailwater_server::ServerConfig;
 
 use crate::client::Client;
 use crate::cluster::{Cluster, config};
@@ -16,8 +16,6 @@ use crate::requests::*;
 const LARGE: usize = 8_372_224;
 const SMALL: usize = 3_575_808;
 
-const INVALID_CONFIG: i16 = 40;
-const INVALID_REQUEST: i16 = 42;
 const MESSAGE_TOO_LARGE: i16 = 10;
 
 fn with_wal(mib: u64) -> ServerConfig {
@@ -69,38 +67,36 @@ async fn told(client: &Client, topic: &str) -> String {
 }
 
 #[test]
-fn no_larger_batches_are_allowed_than_the_log_can_hold() {
+fn batch_size_limits_above_what_the_log_can_hold_are_clamped() {
     let mut cluster = Cluster::start(1, with_wal(64));
     cluster.client(|client| async move {
-        let (error, said) = create_for(&client, "t", LARGE + 1).await;
-        assert_eq!(error, INVALID_CONFIG);
-        for word in ["max.message.bytes", "8372225", "8372224", "--wal-size"] {
-            assert!(said.contains(word), "{word} is missing in: {said}");
-        }
-        assert_eq!(create_for(&client, "t", LARGE).await.0, 0);
+        assert_eq!(create_for(&client, "t", LARGE + 1).await.0, 0);
+        assert_eq!(told(&client, "t").await, LARGE.to_string());
         assert_eq!(produce_bytes(&client, "t", LARGE).await, 0);
-        let over = (LARGE + 1).to_string();
-        let altered = alter(&client, 2, "t", "max.message.bytes", &over).await;
-        assert_eq!(altered, INVALID_CONFIG);
+        let error = produce_bytes(&client, "t", LARGE + 1).await;
+        assert_eq!(error, MESSAGE_TOO_LARGE);
+        let over = i32::MAX.to_string();
+        assert_eq!(alter(&client, 2, "t", "max.message.bytes", &over).await, 0);
         for broker in ["", "1"] {
-            let altered = alter(&client, 4, broker, "message.max.bytes", &over).await;
-            assert_eq!(altered, INVALID_REQUEST);
+            assert_eq!(
+                alter(&client, 4, broker, "message.max.bytes", &over).await,
+                0
+            );
         }
+        assert_eq!(told(&client, "t").await, LARGE.to_string());
     });
 }
 
 #[test]
-fn a_start_that_allows_larger_batches_than_its_log_can_hold_is_refused() {
-    let start = |bytes: usize| {
-        let mut config = with_wal(64);
-        let pair = ("message.max.bytes".to_owned(), bytes.to_string());
-        config.broker.extend([pair]);
-        Program::new(config)
-    };
-    assert!(start(LARGE).is_ok());
-    let said = start(LARGE + 1).err().expect("refused").to_string();
-    for word in ["message.max.bytes", "8372225", "8372224", "--wal-size"] {
-        assert!(said.contains(word), "{word} is missing in: {said}");
+fn a_static_batch_size_limit_is_clamped_and_reported_at_startup() {
+    let mut config = with_wal(64);
+    let pair = ("message.max.bytes".to_owned(), i32::MAX.to_string());
+    config.broker.extend([pair]);
+    let (simulation, _) = Cluster::start(1, with_wal(64)).stop();
+    let mut cluster = Cluster::boot(simulation, config);
+    let report = cluster.wait_for_start().expect("it starts").recovery;
+    for word in ["message.max.bytes", "8372224", "--wal-size"] {
+        assert!(report.contains(word), "{word} is missing in: {report}");
     }
 }
 

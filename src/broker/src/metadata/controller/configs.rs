@@ -5,6 +5,7 @@ use crate::BrokerError;
 use crate::config::{BrokerScope, ConfigChange, ConfigOutcome, ResourceKind};
 use crate::metadata::change::Change;
 use crate::metadata::image::Topic;
+use crate::metadata::limits::{BROKER_CONFIGS, config_usage};
 use crate::metadata::topic_name::check_topic_name;
 use crate::nodes::Nodes;
 use std::sync::Arc;
@@ -39,6 +40,7 @@ impl Controller {
                 let topic = self.topic_to_alter(&resource.name)?;
                 topic.check_own()?;
                 let overrides = asked.alteration.of_topic(&topic.overrides, settings)?;
+                self.check_topic_config_size(&topic.overrides, &overrides)?;
                 let changed = overrides != topic.overrides;
                 Ok(changed.then_some(Change::SetTopicOverrides {
                     id: topic.id,
@@ -48,9 +50,8 @@ impl Controller {
             ResourceKind::Broker => {
                 let scope = broker_scope(&resource.name, &self.nodes)?;
                 let current = settings.dynamic(scope);
-                let values = asked
-                    .alteration
-                    .of_broker(current, settings.batch_bytes_max)?;
+                let values = asked.alteration.of_broker(current)?;
+                BROKER_CONFIGS.check(config_usage(current), config_usage(&values))?;
                 let changed = values != *current;
                 Ok(changed.then_some(Change::SetBrokerValues { scope, values }))
             }

@@ -56,6 +56,7 @@ impl Controller {
         let overrides = topic_overrides(&topic.configs, self.state.image().settings())?;
         let partitions = self.check_layout(topic)?;
         self.check_room(partitions, partitions)?;
+        self.check_topic_config_size(&Overrides::new(), &overrides)?;
         let partitions = i32::try_from(partitions).expect("bounded for each request");
         if validate_only {
             return Ok((self.created(Uuid::nil(), partitions, &overrides), None));

@@ -9,6 +9,8 @@
 mod configs;
 mod create;
 mod delete;
+#[cfg(test)]
+mod limit_tests;
 mod partitions;
 mod security;
 mod shadow;
@@ -16,8 +18,10 @@ mod shadow;
 mod tests;
 
 use super::change::Change;
+use super::limits::{TOPIC_CONFIG_BYTES_MAX, config_usage};
 use super::state::MetadataState;
 use crate::BrokerError;
+use crate::config::Overrides;
 use crate::nodes::Nodes;
 pub(crate) use configs::{broker_scope, unexpected_broker_id, unknown_resource};
 pub use security::{AlteredCredentials, Refusable, SecurityRefusal, Upsertion};
@@ -151,6 +155,19 @@ impl Controller {
             ),
             _ => Ok(()),
         }
+    }
+
+    /// Checks that replacing a topic's `old` configs with `new` stays within the limit over all topics.
+    fn check_topic_config_size(&self, old: &Overrides, new: &Overrides) -> Result<(), BrokerError> {
+        let added = config_usage(new)
+            .bytes
+            .saturating_sub(config_usage(old).bytes);
+        if added > 0 && self.state.image().topic_config_bytes() + added > TOPIC_CONFIG_BYTES_MAX {
+            return Err(BrokerError::PolicyViolation(format!(
+                "This broker keeps at most {TOPIC_CONFIG_BYTES_MAX} bytes of topic configs."
+            )));
+        }
+        Ok(())
     }
 
     /// Refuses more partitions than the broker shall hold.

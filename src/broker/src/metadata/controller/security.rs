@@ -1,6 +1,6 @@
 //! Decisions about users: credentials, access rights, quotas and delegation tokens, in Kafka's words.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tailwater_security::{
@@ -11,22 +11,16 @@ use tailwater_security::{
 use super::Controller;
 use crate::error_code as code;
 use crate::metadata::change::Change;
+use crate::metadata::limits::{self, Usage, check_name};
 use crate::metadata::security::{Quotas, Security, SecurityChange};
 use crate::{Broker, BrokerError};
 
-/// Access rights that are kept; each takes some 200 bytes on every start's way to memory.
-const ACLS_MAX: usize = 500_000;
-/// Users with credentials, delegation tokens, and entities with quotas.
-const USERS_MAX: usize = 100_000;
-const TOKENS_MAX: usize = 10_000;
-/// Tokens that stand for one user, and who may renew one.
-const TOKENS_OF_USER_MAX: usize = 1_000;
-const RENEWERS_MAX: usize = 100;
 /// Bytes of a salt, and of a password that was salted.
 const SALTED_BYTES_MAX: usize = 1_024;
-const QUOTAS_MAX: usize = 100_000;
-/// Entries that one change of the log holds.
+/// The most ACLs in one metadata log entry, and the size after which an entry takes no more. An entry has to fit
+/// one WAL file.
 const ACLS_PER_CHANGE: usize = 1_000;
+const ACL_BYTES_PER_CHANGE: usize = 256 << 10;
 
 /// A credential to be set, as AlterUserScramCredentials brings it.
 #[derive(Clone)]
@@ -135,8 +129,9 @@ impl Broker {
         validate_only: bool,
     ) -> Result<Vec<Refusable<()>>, BrokerError> {
         let decide = move |it: &Controller, changes: &mut Changes| {
+            let mut usage = it.security().quota_usage;
             let altered = alterations.into_iter().map(|(entity, quotas)| {
-                let change = it.alter_quotas(&entity, quotas)?;
+                let change = it.alter_quotas(&entity, quotas, &mut usage)?;
                 changes.extend(change.filter(|_| !validate_only));
                 Ok(())
             });
@@ -193,37 +188,42 @@ impl Broker {
 }
 
 impl Controller {
-    fn security(&self) -> &Security {
+    pub(super) fn security(&self) -> &Security {
         self.state.image().security()
     }
 
-    fn delete_acls(&self, filters: &[AclFilter], changes: &mut Changes) -> Vec<Vec<Acl>> {
+    pub(super) fn delete_acls(
+        &self,
+        filters: &[AclFilter],
+        changes: &mut Changes,
+    ) -> Vec<Vec<Acl>> {
         let acls = &self.security().acls;
         let picked: Vec<Vec<Acl>> = filters.iter().map(|filter| acls.matching(filter)).collect();
-        let gone: Vec<&Acl> = picked.iter().flatten().collect();
-        for some in gone.chunks(ACLS_PER_CHANGE) {
-            let some = some.iter().copied().cloned().collect();
-            changes.push(SecurityChange::RemoveAcls(some));
-        }
+        let gone: BTreeSet<&Acl> = picked.iter().flatten().collect();
+        let batches = acl_batches(gone.into_iter().cloned());
+        changes.extend(batches.into_iter().map(SecurityChange::RemoveAcls));
         picked
     }
 
-    fn create_acls(&self, mut acls: Vec<Acl>, changes: &mut Changes) -> Refusable<()> {
+    pub(super) fn create_acls(&self, mut acls: Vec<Acl>, changes: &mut Changes) -> Refusable<()> {
         let known = &self.security().acls;
         acls.retain(|acl| !known.contains(acl));
         acls.sort();
         acls.dedup();
-        if known.len() + acls.len() > ACLS_MAX {
-            return Err(SecurityRefusal::TooMany(format!(
-                "{ACLS_MAX} access rights"
-            )));
+        let before = self.security().acl_usage;
+        let mut after = before;
+        for acl in &acls {
+            check_name("resource name", &acl.name)?;
+            check_name("principal", &acl.principal)?;
+            check_name("host", &acl.host)?;
+            after = after.replacing(None, Some(limits::acl_bytes(acl)));
         }
-        let chunks = acls.chunks(ACLS_PER_CHANGE);
-        changes.extend(chunks.map(|some| SecurityChange::AddAcls(some.to_vec())));
+        limits::ACLS.check(before, after)?;
+        changes.extend(acl_batches(acls).into_iter().map(SecurityChange::AddAcls));
         Ok(())
     }
 
-    fn alter_credentials(
+    pub(super) fn alter_credentials(
         &self,
         deletions: Vec<(Arc<str>, i8)>,
         upsertions: Vec<Upsertion>,
@@ -257,8 +257,17 @@ impl Controller {
         if security.lacks_secret() && decided.values().any(Result::is_ok) {
             changes.push(SecurityChange::SetSecret(random_bytes()));
         }
+        let mut usage = security.credential_usage;
         let outcome = |(user, change): (_, Refusable<_>)| {
-            let outcome = change.map(|change| changes.push(change));
+            let outcome = change.and_then(|change| {
+                if let SecurityChange::SetCredential(user, mechanism, new) = &change {
+                    let after = security.with_credential(usage, user, *mechanism, new.as_ref());
+                    limits::CREDENTIALS.check(usage, after)?;
+                    usage = after;
+                }
+                changes.push(change);
+                Ok(())
+            });
             (user, outcome)
         };
         decided.into_iter().map(outcome).collect()
@@ -275,10 +284,10 @@ impl Controller {
         if wanted.salt.len().max(wanted.salted.len()) > SALTED_BYTES_MAX {
             return refuse("Too long a salt or password");
         }
-        let known = &self.security().credentials;
         let key = (Arc::clone(&wanted.user), mechanism);
-        if known.size() >= USERS_MAX && !known.contains_key(&key) {
-            return Err(SecurityRefusal::TooMany(format!("{USERS_MAX} credentials")));
+        let is_new = !self.security().credentials.contains_key(&key);
+        if is_new && wanted.user.len() > limits::NAME_BYTES_MAX {
+            return refuse("Username is too long");
         }
         let Upsertion {
             salt,
@@ -294,11 +303,12 @@ impl Controller {
         ))
     }
 
-    /// The change to make, if there is any.
-    fn alter_quotas(
+    /// Returns the change to make, if any, and adds it to `usage`, the total so far in this request.
+    pub(super) fn alter_quotas(
         &self,
         entity: &Entity,
         alterations: Vec<(String, Option<f64>)>,
+        usage: &mut Usage,
     ) -> Refusable<Option<SecurityChange>> {
         let known = &self.security().quotas;
         let before = known.of(entity).cloned().unwrap_or_default();
@@ -322,26 +332,26 @@ impl Controller {
                 (None, None) => {}
             }
         }
-        if before.is_empty() && !quotas.is_empty() && known.iter().count() >= QUOTAS_MAX {
-            return Err(SecurityRefusal::TooMany(format!("{QUOTAS_MAX} quotas")));
+        if before.is_empty() && !quotas.is_empty() {
+            limits::entity_names(entity).try_for_each(|name| check_name("entity name", name))?;
         }
+        let after = self.security().with_quotas(*usage, entity, &quotas);
+        limits::QUOTAS.check(*usage, after)?;
+        *usage = after;
         let change = || SecurityChange::SetQuotas(entity.clone(), quotas.clone());
         Ok((quotas != before).then(change))
     }
 
-    fn create_token(&self, token: Token, changes: &mut Changes) -> Refusable<()> {
-        let tokens = &self.security().tokens;
-        let too_many =
-            |most: usize, what: &str| Err(SecurityRefusal::TooMany(format!("{most} {what}")));
-        if token.renewers.len() > RENEWERS_MAX {
-            return too_many(RENEWERS_MAX, "renewers of a token");
-        }
-        let own = tokens.values().filter(|other| other.owner == token.owner);
-        if own.count() >= TOKENS_OF_USER_MAX {
-            return too_many(TOKENS_OF_USER_MAX, "tokens of a user");
-        }
-        if tokens.size() >= TOKENS_MAX {
-            return too_many(TOKENS_MAX, "tokens");
+    pub(super) fn create_token(&self, token: Token, changes: &mut Changes) -> Refusable<()> {
+        check_token_size(&token)?;
+        let tokens = || self.security().tokens.values().map(|token| &**token);
+        if check_token_totals(&token, tokens()).is_err() {
+            // Expired tokens wait for the periodic sweep, and must not block a new one meanwhile.
+            let (expired, live): (Vec<&Token>, Vec<&Token>) =
+                tokens().partition(|other| other.has_expired(token.issued_ms));
+            check_token_totals(&token, live)?;
+            let ids = expired.into_iter().map(|other| Arc::clone(&other.id));
+            changes.extend(ids.map(SecurityChange::RemoveToken));
         }
         changes.push(SecurityChange::SetToken(token));
         Ok(())
@@ -369,6 +379,62 @@ impl Controller {
         let ends = token.expires_ms;
         Ok((SecurityChange::SetToken(token), ends))
     }
+}
+
+/// Splits ACLs into batches that each fit one metadata log entry.
+fn acl_batches(acls: impl IntoIterator<Item = Acl>) -> Vec<Vec<Acl>> {
+    let (mut batches, mut batch, mut bytes) = (Vec::new(), Vec::new(), 0);
+    for acl in acls {
+        bytes += limits::acl_bytes(&acl);
+        batch.push(acl);
+        if batch.len() == ACLS_PER_CHANGE || bytes >= ACL_BYTES_PER_CHANGE {
+            batches.push(std::mem::take(&mut batch));
+            bytes = 0;
+        }
+    }
+    batches.extend((!batch.is_empty()).then_some(batch));
+    batches
+}
+
+fn check_token_size(token: &Token) -> Refusable<()> {
+    if token.renewers.len() > limits::RENEWERS_MAX {
+        let limit = format!("{} renewers of a token", limits::RENEWERS_MAX);
+        return Err(SecurityRefusal::TooMany(limit));
+    }
+    limits::token_principals(token).try_for_each(|name| check_name("principal", name))?;
+    if limits::token_bytes(token) > limits::TOKEN_BYTES_MAX {
+        let limit = format!("{} bytes of principals per token", limits::TOKEN_BYTES_MAX);
+        return Err(SecurityRefusal::TooMany(limit));
+    }
+    Ok(())
+}
+
+/// Checks that `new` fits beside the `existing` tokens: for its owner, for its requester and overall.
+fn check_token_totals<'a>(
+    new: &Token,
+    existing: impl IntoIterator<Item = &'a Token>,
+) -> Refusable<()> {
+    let mut totals = [
+        limits::TOKENS_PER_OWNER,
+        limits::TOKENS_PER_REQUESTER,
+        limits::TOKENS,
+    ]
+    .map(|limit| (limit, Usage::default()));
+    for token in existing {
+        let bytes = Some(limits::token_bytes(token));
+        let counts = [
+            token.owner == new.owner,
+            token.requester == new.requester,
+            true,
+        ];
+        for ((_, usage), counts) in totals.iter_mut().zip(counts) {
+            *usage = usage.replacing(None, bytes.filter(|_| counts));
+        }
+    }
+    let bytes = Some(limits::token_bytes(new));
+    totals
+        .iter()
+        .try_for_each(|(limit, usage)| limit.check(*usage, usage.replacing(None, bytes)))
 }
 
 fn check_user(user: &str, mechanism: i8) -> Refusable<Scram> {

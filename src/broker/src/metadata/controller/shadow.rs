@@ -11,6 +11,7 @@ use uuid::Uuid;
 use super::Controller;
 use crate::BrokerError;
 use crate::metadata::change::Change;
+use crate::metadata::limits::check_name;
 use crate::metadata::{
     Handover, OFFSETS_TOPIC, Origin, Phase, TRANSACTIONS_TOPIC, check_topic_name,
 };
@@ -62,6 +63,8 @@ impl Controller {
         let partitions = origin.epochs.len();
         let Some(topic) = self.state.image().topic(&name) else {
             self.check_room(partitions, partitions)?;
+            self.check_topic_config_size(&BTreeMap::new(), &overrides)?;
+            check_name("source's cluster id", &origin.cluster_id)?;
             return Ok(vec![Change::CreateShadow {
                 id: fresh_id(),
                 name,
@@ -74,6 +77,7 @@ impl Controller {
         let had = topic.followed().filter(is_same).ok_or_else(taken)?;
         let added = origin.epochs.get(had.epochs.len()..).unwrap_or_default();
         self.check_room(partitions, added.len())?;
+        self.check_topic_config_size(&topic.overrides, &overrides)?;
         origin.epochs = [&had.epochs, added].concat();
         if origin.topic_id.is_nil() {
             origin.topic_id = had.topic_id;

@@ -1,0 +1,309 @@
+//! The limits of [`crate::metadata::limits`], as the controller enforces them.
+
+use std::sync::Arc;
+
+use tailwater_security::{
+    Acl, AclFilter, Entity, EntityName, Is, NamePattern, Operation, Permission, ResourceType,
+    Token, Wanted,
+};
+
+use super::*;
+use crate::config::{Alteration, ConfigChange, ConfigResource, ResourceKind};
+use crate::error_code::{INVALID_REQUEST, NONE, POLICY_VIOLATION, UNACCEPTABLE_CREDENTIAL};
+use crate::metadata::CreateTopic;
+use crate::metadata::limits::{self, NAME_BYTES_MAX};
+use crate::metadata::security::SecurityChange;
+
+fn controller() -> Controller {
+    Controller::new(MetadataState::new(Arc::default()), 1, Nodes::one(1))
+}
+
+fn apply(controller: &mut Controller, changes: impl IntoIterator<Item = SecurityChange>) {
+    controller.take_all((), changes.into_iter().map(Change::Secure).collect());
+}
+
+fn code(outcome: &Refusable<()>) -> i16 {
+    outcome.as_ref().err().map_or(NONE, SecurityRefusal::code)
+}
+
+/// Returns a name of exactly `bytes` that is unique to `index`.
+fn name(index: usize, bytes: usize) -> Arc<str> {
+    let index = index.to_string();
+    ("0".repeat(bytes - index.len()) + &index).into()
+}
+
+fn token(id: usize, owner: &str, requester: &str, renewers: &[Arc<str>]) -> Token {
+    Token {
+        id: name(id, 22),
+        owner: owner.into(),
+        requester: requester.into(),
+        renewers: renewers.to_vec(),
+        issued_ms: 0,
+        expires_ms: 10,
+        max_ms: 10,
+    }
+}
+
+fn create_token(controller: &mut Controller, token: Token) -> i16 {
+    let mut changes = Vec::new();
+    let outcome = controller.create_token(token, &mut changes);
+    apply(controller, changes);
+    code(&outcome)
+}
+
+fn acl(name: Arc<str>) -> Acl {
+    Acl {
+        resource: ResourceType::Group,
+        pattern: NamePattern::Literal,
+        name,
+        principal: "User:a".into(),
+        host: "*".into(),
+        operation: Operation::Read,
+        permission: Permission::Allow,
+    }
+}
+
+#[test]
+fn a_token_has_a_maximum_size() {
+    for (renewers, bytes, expected) in [
+        (100, 100, NONE),
+        (101, 1, POLICY_VIOLATION),
+        (1, NAME_BYTES_MAX, NONE),
+        (1, NAME_BYTES_MAX + 1, INVALID_REQUEST),
+        (16, NAME_BYTES_MAX, POLICY_VIOLATION),
+    ] {
+        let token = token(0, "a", "a", &vec![name(0, bytes); renewers]);
+        assert_eq!(create_token(&mut controller(), token), expected);
+    }
+    let token = token(0, &name(0, NAME_BYTES_MAX + 1), "a", &[]);
+    assert_eq!(create_token(&mut controller(), token), INVALID_REQUEST);
+}
+
+#[test]
+fn one_user_cannot_exhaust_the_tokens_of_others() {
+    let large = vec![name(0, 1_000); 16];
+    // Count and size, first for one owner, then for one requester with many owners.
+    for (renewers, owners, existing) in [
+        (&[][..], 1, limits::TOKENS_PER_OWNER.max.count),
+        (&large, 1, limits::TOKENS_PER_OWNER.max.bytes / 16_005),
+        (&[], 1_000, limits::TOKENS_PER_REQUESTER.max.count),
+        (
+            &large,
+            1_000,
+            limits::TOKENS_PER_REQUESTER.max.bytes / 16_005,
+        ),
+    ] {
+        let nth = |index| token(index, &name(index % owners, 4), "r", renewers);
+        let mut controller = controller();
+        apply(
+            &mut controller,
+            (1..existing).map(nth).map(SecurityChange::SetToken),
+        );
+        assert_eq!(create_token(&mut controller, nth(0)), NONE);
+        assert_eq!(
+            create_token(&mut controller, nth(existing)),
+            POLICY_VIOLATION
+        );
+        let other = token(existing, "other", "other", renewers);
+        assert_eq!(create_token(&mut controller, other), NONE);
+    }
+}
+
+#[test]
+fn expired_tokens_are_evicted_at_the_total_limit() {
+    let nth = |index| token(index, &name(index, 5), &name(index, 5), &[]);
+    let (mut controller, full) = (controller(), limits::TOKENS.max.count);
+    apply(
+        &mut controller,
+        (0..full).map(nth).map(SecurityChange::SetToken),
+    );
+    assert_eq!(create_token(&mut controller, nth(full)), POLICY_VIOLATION);
+    let later = Token {
+        issued_ms: 11,
+        ..nth(full)
+    };
+    assert_eq!(create_token(&mut controller, later), NONE);
+    assert_eq!(controller.security().tokens.size(), 1);
+}
+
+#[test]
+fn acls_are_limited_per_field_and_in_total() {
+    let create = |acls| code(&controller().create_acls(acls, &mut Vec::new()));
+    let (long, short) = (name(0, NAME_BYTES_MAX + 1), acl(name(0, NAME_BYTES_MAX)));
+    let principal = Acl {
+        principal: long.clone(),
+        ..short.clone()
+    };
+    let host = Acl {
+        host: long.clone(),
+        ..short.clone()
+    };
+    assert_eq!(create(vec![short]), NONE);
+    for oversized in [acl(long), principal, host] {
+        assert_eq!(create(vec![oversized]), INVALID_REQUEST);
+    }
+    let max = limits::ACLS.max;
+    for (count, bytes) in [(max.count + 1, 6), (max.bytes / 1_000, 1_000)] {
+        let acls = (0..count).map(|index| acl(name(index, bytes)));
+        assert_eq!(create(acls.collect()), POLICY_VIOLATION);
+    }
+}
+
+#[test]
+fn stored_metadata_above_the_limits_is_replayed_and_can_be_deleted() {
+    let mut controller = controller();
+    let acls = (0..2_200).map(|index| acl(name(index, 32_000)));
+    let token = token(0, "a", "a", &vec![name(0, 32_000); 100]);
+    let changes = [
+        SecurityChange::AddAcls(acls.collect()),
+        SecurityChange::SetToken(token),
+    ];
+    apply(&mut controller, changes);
+    let snapshot = controller.state().snapshot();
+    let state = MetadataState::replay(Arc::default(), Some(&snapshot), [[0; 0]; 0]).unwrap();
+    let mut controller = Controller::new(state, 2, Nodes::one(1));
+    let one_more = controller.create_acls(vec![acl(name(0, 1))], &mut Vec::new());
+    assert_eq!(code(&one_more), POLICY_VIOLATION);
+    let all = AclFilter {
+        resource: Is::from_code(1).unwrap(),
+        pattern: Wanted::from_code(1).unwrap(),
+        name: None,
+        principal: None,
+        host: None,
+        operation: Is::from_code(1).unwrap(),
+        permission: Is::from_code(1).unwrap(),
+    };
+    let mut changes = Vec::new();
+    controller.delete_acls(&[all], &mut changes);
+    for change in &changes {
+        assert!(Change::Secure(change.clone()).encode().len() < 1 << 20);
+    }
+    apply(&mut controller, changes);
+    assert_eq!(controller.security().acl_usage, limits::Usage::default());
+}
+
+#[test]
+fn credentials_are_limited_within_one_request() {
+    let accepted = |count, name_bytes, salt_bytes, error| {
+        let upsertions = (0..count).map(|index| Upsertion {
+            user: name(index, name_bytes),
+            mechanism: 1,
+            iterations: 4_096,
+            salt: vec![0; salt_bytes],
+            salted: vec![0; 32],
+        });
+        let outcomes =
+            controller().alter_credentials(Vec::new(), upsertions.collect(), &mut Vec::new());
+        assert_eq!(code(&outcomes.last().unwrap().1), error);
+        outcomes
+            .iter()
+            .filter(|(_, outcome)| outcome.is_ok())
+            .count()
+    };
+    assert_eq!(
+        accepted(1, NAME_BYTES_MAX + 1, 1, UNACCEPTABLE_CREDENTIAL),
+        0
+    );
+    assert_eq!(accepted(1, 1, 1_025, UNACCEPTABLE_CREDENTIAL), 0);
+    let max = limits::CREDENTIALS.max;
+    assert_eq!(
+        accepted(9_000, 1_024, 1_024, POLICY_VIOLATION),
+        max.bytes / 2_048
+    );
+    assert_eq!(accepted(max.count + 1, 6, 1, POLICY_VIOLATION), max.count);
+}
+
+#[test]
+fn quotas_are_limited_within_one_request() {
+    let first_error = |bytes| {
+        let (controller, mut usage) = (controller(), limits::Usage::default());
+        (0..200_000).find_map(|index| {
+            let entity = Entity {
+                client: Some(EntityName::One(name(index, bytes))),
+                ..Entity::default()
+            };
+            let quotas = vec![("producer_byte_rate".to_owned(), Some(1.0))];
+            let error = controller.alter_quotas(&entity, quotas, &mut usage).err()?;
+            Some((index, error.code()))
+        })
+    };
+    let max = limits::QUOTAS.max;
+    assert_eq!(first_error(NAME_BYTES_MAX + 1), Some((0, INVALID_REQUEST)));
+    assert_eq!(
+        first_error(1_024),
+        Some((max.bytes / 1_024, POLICY_VIOLATION))
+    );
+    assert_eq!(first_error(6), Some((max.count, POLICY_VIOLATION)));
+}
+
+fn alter(
+    controller: &mut Controller,
+    kind: ResourceKind,
+    name: &str,
+    alteration: Alteration,
+) -> i16 {
+    let name = name.to_owned();
+    let resource = ConfigResource { kind, name };
+    let change = ConfigChange {
+        resource,
+        alteration,
+    };
+    let decision = controller.alter_configs(&[change], false);
+    crate::code_of(&decision.outcomes[0].1)
+}
+
+#[test]
+fn dynamic_broker_configs_are_limited() {
+    let max = limits::BROKER_CONFIGS.max;
+    for (count, bytes, expected) in [
+        (max.count, 4, NONE),
+        (max.count + 1, 4, POLICY_VIOLATION),
+        (10, 30_000, POLICY_VIOLATION),
+    ] {
+        let key = |index| format!("listener.name.{}.num.io.threads", name(index, bytes));
+        let configs = (0..count).map(|index| (key(index), Some("1".to_owned())));
+        let replace = Alteration::Replace(configs.collect());
+        assert_eq!(
+            alter(&mut controller(), ResourceKind::Broker, "", replace),
+            expected
+        );
+    }
+}
+
+#[test]
+fn topic_configs_are_limited_per_value_and_over_all_topics() {
+    const KEY: &str = "leader.replication.throttled.replicas";
+    let value = |bytes: usize| Some(format!("0:{}", name(0, bytes - 2)));
+    let topic = |index: usize| CreateTopic {
+        name: format!("t{index}"),
+        num_partitions: 1,
+        replication_factor: 1,
+        assignments: Vec::new(),
+        configs: vec![(KEY.to_owned(), value(32_000))],
+    };
+    let fitting = limits::TOPIC_CONFIG_BYTES_MAX / (KEY.len() + 32_000);
+    let topics: Vec<_> = (0..=fitting).map(topic).collect();
+    let (mut controller, mut id) = (controller(), 0);
+    let mut fresh_id = || {
+        id += 1;
+        Uuid::from_u128(id)
+    };
+    let outcomes = controller
+        .create_topics(&topics, false, &mut fresh_id)
+        .outcomes;
+    assert_eq!(crate::code_of(&outcomes[fitting].1), POLICY_VIOLATION);
+    assert_eq!(controller.state().image().topic_count(), fitting);
+    let mut change = |key: &str, operation, bytes| {
+        let operations = Alteration::Operations(vec![(key.to_owned(), operation, value(bytes))]);
+        alter(&mut controller, ResourceKind::Topic, "t0", operations)
+    };
+    let (set, append) = (0, 2);
+    assert_eq!(
+        change(KEY, append, 1_000),
+        crate::error_code::INVALID_CONFIG
+    );
+    let other_key = "follower.replication.throttled.replicas";
+    assert_eq!(change(other_key, set, 32_100), POLICY_VIOLATION);
+    assert_eq!(change(KEY, set, 3), NONE);
+    controller.state().image().check_invariants();
+}
