@@ -386,17 +386,6 @@ fn more_connections_than_open_files() {
         let nofile = format!("--nofile={files}:{files}");
         options.wrapped(&["prlimit", &nofile], "127.0.0.1:0")
     };
-    let asked = lived.options().set("max.connections", "5000");
-    refuses(
-        lived.dir.path(),
-        limited("2000", &asked),
-        &[
-            "max.connections",
-            "5000",
-            "open files, 2000",
-            "leaves room for",
-        ],
-    );
     refuses(
         lived.dir.path(),
         limited("200", &lived.options()),
@@ -487,13 +476,11 @@ fn values_that_cannot_be() {
     for (key, value) in [
         ("num.partitions", "0"),
         ("num.partitions", "many"),
-        ("log.retention.ms", "-2"),
         ("min.insync.replicas", "0"),
         ("default.replication.factor", "3"),
         ("log.cleanup.policy", "shrink"),
         ("log.cleaner.enable", "false"),
         ("socket.request.max.bytes", "0"),
-        ("message.max.bytes", "99000000"),
         ("auto.create.topics.enable", "maybe"),
     ] {
         lived.refuses(&lived.options().set(key, value), &[key]);

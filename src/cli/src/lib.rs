@@ -132,6 +132,9 @@ fn serve(
     #[cfg(feature = "tools")]
     let shows_messages = boot::console_messages(&settings).map_err(sentence)?;
     start_logging()?;
+    for settings::Warning { key, reason } in settings.warnings() {
+        tracing::warn!(?key, %reason, "configuration warning");
+    }
     secure::keep_out_of_core_files(&config, &guard);
     let starts = stops_while_it_starts().map_err(sentence)?;
     let signals = signals().map_err(sentence)?;

@@ -19,7 +19,7 @@ use tailwater_server::ServerConfig;
 use tailwater_storage::SECURE_DIR_NAME;
 
 use crate::machine;
-use crate::settings::{Settings, Source, advertised};
+use crate::settings::{Settings, Source, advertised, jaas, properties};
 
 /// The administrator's name.
 const ADMIN: &str = "admin";
@@ -217,14 +217,18 @@ impl Secure {
     /// Names and texts of the files for clients.
     fn client_settings(&self, password: &str) -> [(&'static str, String); 3] {
         let (address, ca) = (&self.address, self.dir.join("ca.pem").display().to_string());
+        let (java_ca, java_password) = (
+            properties::escape(&ca),
+            properties::escape(&jaas::quote(password)),
+        );
         let of_java = format!(
             "bootstrap.servers={address}\n\
              security.protocol=SASL_SSL\n\
              ssl.truststore.type=PEM\n\
-             ssl.truststore.location={ca}\n\
+             ssl.truststore.location={java_ca}\n\
              sasl.mechanism=SCRAM-SHA-512\n\
              sasl.jaas.config=org.apache.kafka.common.security.scram.ScramLoginModule required \
-             username=\"{ADMIN}\" password=\"{password}\";\n"
+             username=\"{ADMIN}\" password={java_password};\n"
         );
         let pairs = [
             ("bootstrap.servers", address.as_str()),

@@ -7,7 +7,6 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use tailwater_broker::BrokerSettings;
 use tailwater_security::oauth::Expected;
 use tailwater_security::tls::{ClientAuth, Keystore, Secret, ServerTls};
 use tailwater_server::{Advertised, ListenerConfig, Mechanism, OAuth, Protocol, Sasl, ShardDirect};
@@ -188,14 +187,7 @@ impl<'a> Own<'a> {
     fn refuse(&self, key: &str, why: String) -> SettingsError {
         let name = self.key(key).unwrap_or_else(|| key.to_owned());
         match self.settings.value(&name) {
-            Some((value, source)) => {
-                let value = if BrokerSettings::is_secret(&name) {
-                    "[hidden]"
-                } else {
-                    value
-                };
-                Settings::bad(&name, value, source, why)
-            }
+            Some((value, source)) => Settings::bad(&name, value, source, why),
             None => Settings::missing(&name, format!("the listener {} {why}", self.name)),
         }
     }
@@ -276,7 +268,6 @@ fn sasl(own: &Own<'_>, encrypts: bool) -> Result<Sasl, SettingsError> {
             let why = format!("{name} is not spoken here; there are {spoken}");
             return Err(own.refuse(MECHANISMS, why));
         };
-        check_jaas(own, name)?;
         mechanisms.push(mechanism);
         let session_ms = own.number(name, "connections.max.reauth.ms", 0)?;
         if session_ms > 0 {
@@ -292,21 +283,6 @@ fn sasl(own: &Own<'_>, encrypts: bool) -> Result<Sasl, SettingsError> {
         oauth,
         session_max,
     })
-}
-
-/// Kafka keeps the users of PLAIN in its configuration. Here all have a credential, and who only looks there would
-/// find nobody.
-fn check_jaas(own: &Own<'_>, mechanism: &str) -> Result<(), SettingsError> {
-    const JAAS: &str = "sasl.jaas.config";
-    let names_users = |text: &str| text.contains("user_");
-    if !own.of_mechanism(mechanism, JAAS).is_some_and(names_users) {
-        return Ok(());
-    }
-    let of_mechanism = format!("{}.{JAAS}", mechanism.to_lowercase());
-    let key = own.key(&of_mechanism).map_or(JAAS, |_| &of_mechanism);
-    let why = "it lists users with their passwords, which are no part of a configuration here: `tailwater users \
-               add NAME` gives each a credential that SCRAM and PLAIN know";
-    Err(own.refuse(key, why.to_owned()))
 }
 
 fn oauth(own: &Own<'_>) -> Result<OAuth, SettingsError> {

@@ -3,7 +3,7 @@
 //!
 //! What cannot be had is refused, never passed over, when something would be open or apart without it.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 
 use super::listeners::{Listener, Listeners, items, list};
 use crate::machine;
@@ -54,17 +54,11 @@ fn text<'a>(settings: &'a Settings, name: &str) -> Option<&'a str> {
     settings.value(name).map(|(text, _)| text.trim())
 }
 
-/// The sentence for a value that was set.
-fn refuse(settings: &Settings, name: &str, why: String) -> SettingsError {
-    let (value, source) = settings.value(name).expect("it was looked at");
-    Settings::bad(name, value, source, why)
-}
-
 fn check_ids(settings: &Settings) -> Result<(), SettingsError> {
     match (text(settings, "broker.id"), text(settings, "node.id")) {
         (Some(broker), Some(node)) if broker != "-1" && broker != node => {
             let why = format!("node.id is {node}, and a broker has one id");
-            Err(refuse(settings, "broker.id", why))
+            Err(settings.reject("broker.id", why))
         }
         _ => Ok(()),
     }
@@ -86,15 +80,19 @@ fn settle_addresses(settings: &mut Settings) -> Result<(), SettingsError> {
     let mut unnamed = Vec::new();
     if let Some(text) = text(settings, LISTENERS) {
         let all = known.for_clients(text, None);
-        let all = all.map_err(|why| refuse(settings, LISTENERS, why))?;
-        let is_unnamed = |listener: &Listener| listener.address.starts_with(':');
+        let all = all.map_err(|why| settings.reject(LISTENERS, why))?;
+        let is_unnamed =
+            |listener: &Listener| matches!(listener.address.rsplit_once(':'), Some(("", _)));
         unnamed = all.into_iter().filter(is_unnamed).collect();
     }
     if text(settings, ADVERTISED).is_none_or(str::is_empty) {
         settings.remove(ADVERTISED);
     }
     settings.take_over(ADVERTISED, "advertise", |text| {
-        let all = known.for_clients(text, None)?;
+        let mut all = known.for_clients(text, None)?;
+        for listener in &mut all {
+            listener.address = with_host(&listener.address, &machine::host_name());
+        }
         // Judged under the name that its user knows.
         all.iter()
             .try_for_each(|listener| advertised(&listener.address).map(|_| ()))?;
@@ -105,9 +103,7 @@ fn settle_addresses(settings: &mut Settings) -> Result<(), SettingsError> {
     let taken = settings.take_over(LISTENERS, "listen", |text| {
         let mut all = known.for_clients(text, None)?;
         for listener in &mut all {
-            if listener.address.starts_with(':') {
-                listener.address.insert_str(0, "0.0.0.0");
-            }
+            listener.address = with_host(&listener.address, "0.0.0.0");
         }
         Ok(list(&all))
     })?;
@@ -123,6 +119,15 @@ fn settle_addresses(settings: &mut Settings) -> Result<(), SettingsError> {
     Ok(())
 }
 
+/// Converts an address as Kafka allows it to HOST:PORT: the host may be empty, or IPv6 without brackets.
+fn with_host(address: &str, default_host: &str) -> String {
+    match address.rsplit_once(':') {
+        Some(("", port)) => format!("{default_host}:{port}"),
+        Some((host, port)) if host.parse::<Ipv6Addr>().is_ok() => format!("[{host}]:{port}"),
+        _ => address.to_owned(),
+    }
+}
+
 /// This broker is its own controller. With others in its configuration it would be a cluster of its own
 /// beside theirs, and nobody would be told.
 fn check_controllers(settings: &Settings) -> Result<(), SettingsError> {
@@ -130,7 +135,7 @@ fn check_controllers(settings: &Settings) -> Result<(), SettingsError> {
         && !items(roles).any(|role| role == "broker")
     {
         let why = "this is a broker, and its own controller: it cannot be a controller alone";
-        return Err(refuse(settings, "process.roles", why.to_owned()));
+        return Err(settings.reject("process.roles", why.to_owned()));
     }
     let own_id = text(settings, "node.id").unwrap_or_default();
     for key in [VOTERS, CONTROLLERS] {
@@ -146,7 +151,7 @@ fn check_controllers(settings: &Settings) -> Result<(), SettingsError> {
                 "`{other}` is another controller, and this broker is its own: it would not join that \
                  cluster, but be one of its own beside it. Without {key} it starts so"
             );
-            return Err(refuse(settings, key, why));
+            return Err(settings.reject(key, why));
         }
     }
     Ok(())

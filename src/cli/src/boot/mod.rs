@@ -1,8 +1,10 @@
 //! From settings to the server's typed configuration: defaults that depend on the machine, and
 //! every refusal that needs no disk.
 
+mod clamp;
 mod entrances;
 mod from_kafka;
+mod listener_keys;
 mod listeners;
 
 use std::collections::BTreeMap;
@@ -55,6 +57,7 @@ fn settings_of(
     environment: impl Iterator<Item = (OsString, OsString)>,
 ) -> Result<Settings, SettingsError> {
     let mut settings = Settings::load(line, environment, &KafkaKeys)?;
+    clamp::clamp_values(&mut settings);
     from_kafka::settle(&mut settings)?;
     Ok(settings)
 }
@@ -99,8 +102,10 @@ pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, Setting
     let wal_bytes = required(settings, "wal-size", |text| at_least(text, WAL_BYTES_MIN))?;
     let mut limits = limits(settings, &broker)?;
     limits.connections_max = connections_max(settings, &limits, cpus.len(), wal_bytes)?;
+    let listeners = entrances::listener_configs(settings, cpus.len())?;
+    listener_keys::check(settings, &listeners)?;
     Ok(ServerConfig {
-        listeners: entrances::listener_configs(settings, cpus.len())?,
+        listeners,
         security: security(settings)?,
         data_dir: required(settings, "data-dir", directory)?,
         wal_dir: settings.parse("wal-dir", directory)?,
@@ -131,8 +136,12 @@ pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, Setting
 
 fn security(settings: &Settings) -> Result<SecurityConfig, SettingsError> {
     let token_secret = settings.value("delegation.token.secret.key");
+    // As in Kafka, the key is trimmed, and an empty one disables delegation tokens.
+    let token_secret = token_secret
+        .map(|(secret, _)| secret.trim())
+        .filter(|secret| !secret.is_empty());
     Ok(SecurityConfig {
-        token_secret: token_secret.map(|(secret, _)| Secret(secret.to_owned())),
+        token_secret: token_secret.map(|secret| Secret(secret.to_owned())),
         first_user: settings.parse("first-user", |text| {
             let (name, file) = text.split_once('=').ok_or("expected NAME=FILE")?;
             Ok(FirstUser {
@@ -148,12 +157,12 @@ fn security(settings: &Settings) -> Result<SecurityConfig, SettingsError> {
     })
 }
 
-/// A secret that has a file of its own.
+/// Reads a secret from its file. Errors omit the path, in case the secret itself was given in its place.
 fn first_line(file: &str) -> Result<Secret, String> {
-    let text =
-        std::fs::read_to_string(file).map_err(|error| format!("cannot read {file}: {error}"))?;
+    let text = std::fs::read_to_string(file)
+        .map_err(|error| format!("expected the path of a file that holds the secret: {error}"))?;
     match text.lines().next() {
-        None | Some("") => Err(format!("the first line of {file} is empty")),
+        None | Some("") => Err("the first line of the file is empty".to_owned()),
         Some(line) => Ok(Secret(line.to_owned())),
     }
 }
@@ -326,8 +335,7 @@ fn around(cpus: &[usize], shards: u16) -> Vec<usize> {
         .collect()
 }
 
-/// As many connections as were asked for. More than the limit of open files leaves room for are
-/// refused if somebody asked for them; else that room is what there is.
+/// Returns `max.connections`, clamped to what the open file limit allows.
 fn connections_max(
     settings: &Settings,
     limits: &ConnectionLimits,
@@ -336,30 +344,27 @@ fn connections_max(
 ) -> Result<usize, SettingsError> {
     let asked = limits.connections_max;
     let (room, files) = machine::connections_max(shards, wal_bytes);
-    let set = settings
-        .broker_pairs()
-        .find(|(name, ..)| *name == CONNECTIONS_MAX);
-    match set {
-        Some((name, value, source)) if asked > room => Err(Settings::bad(
-            name,
-            value,
-            source,
-            format!(
-                "the limit of open files, {files}, leaves room for {room} connections beside the \
-                 logs' files: raise it (ulimit -n)"
-            ),
-        )),
-        _ if room == 0 => Err(Settings::bad(
+    if room == 0 {
+        let reason = format!(
+            "the limit of open files, {files}, leaves no room for connections beside the logs' files: raise \
+             it (ulimit -n)"
+        );
+        let source = settings
+            .value(CONNECTIONS_MAX)
+            .map_or(&Source::Default, |(_, source)| source);
+        return Err(Settings::bad(
             CONNECTIONS_MAX,
             &asked.to_string(),
-            &Source::Default,
-            format!(
-                "the limit of open files, {files}, leaves no room for connections beside the \
-                 logs' files: raise it (ulimit -n)"
-            ),
-        )),
-        _ => Ok(asked.min(room)),
+            source,
+            reason,
+        ));
     }
+    if asked > room && settings.value(CONNECTIONS_MAX).is_some() {
+        let reason =
+            format!("clamped to {room} by the open file limit of {files}; raise it with ulimit -n");
+        settings.warn(CONNECTIONS_MAX, &reason);
+    }
+    Ok(asked.min(room))
 }
 
 /// Connection limits are Kafka's broker keys; the `broker` crate has checked their values.

@@ -263,3 +263,56 @@ fn what_would_let_the_wrong_ones_in_is_refused() {
         [Scram::Sha256, Scram::Sha512].map(Mechanism::Scram)
     );
 }
+
+#[test]
+fn listener_addresses_may_have_any_form_that_kafka_accepts() {
+    let text = "listeners=plaintext://::1:9092\nadvertised.listeners=PLAINTEXT://:19092 ";
+    let config = server_config(&load_text(text, &[]).unwrap()).unwrap();
+    assert_eq!(config.listeners[0].listen.to_string(), "[::1]:9092");
+    let advertised = config.listeners[0].advertise.clone().unwrap();
+    assert_eq!(
+        (advertised.host, advertised.port),
+        (machine::host_name(), 19092)
+    );
+}
+
+#[test]
+fn keys_of_listeners_that_are_not_served_get_a_warning() {
+    let text = "listeners=SASL_PLAINTEXT://localhost:1,CTL://:2\ncontroller.listener.names=CTL\n\
+                listener.name.ctl.plain.sasl.jaas.config=\
+                org.apache.kafka.common.security.plain.PlainLoginModule required user_a=b;\n\
+                listener.name.sasl_plaintext.scram-sha-256.sasl.jaas.config=\
+                org.apache.kafka.common.security.scram.ScramLoginModule required username=user_a;\n\
+                listener.name.sasl_plaintext.scram-sha-256.connections.max.reauth.ms=1000\n\
+                listener.name.typo.ssl.client.auth=required";
+    let settings = load_text(text, &[]).unwrap();
+    server_config(&settings).unwrap();
+    let keys: Vec<_> = settings
+        .warnings()
+        .into_iter()
+        .map(|warning| warning.key)
+        .collect();
+    assert_eq!(keys, ["listener.name.typo.ssl.client.auth"]);
+}
+
+#[test]
+fn a_listeners_truststore_is_never_silently_overridden() {
+    for other in ["ssl.truststore.certificates=x", "tls-client-ca=/all.pem"] {
+        let key = "listener.name.ssl.ssl.truststore.location";
+        let text = format!("listeners=SSL://localhost:1\ntls-cert=/a.pem\n{key}=/own.pem\n{other}");
+        let error = server_config(&load_text(&text, &[]).unwrap()).unwrap_err();
+        assert!(error.to_string().contains(key), "{error}");
+    }
+}
+
+#[test]
+fn plug_ins_from_the_environment_are_rejected() {
+    for variable in [
+        "TAILWATER_SASL_SERVER_CALLBACK_HANDLER_CLASS",
+        "TAILWATER_LISTENER_NAME_A_PLAIN_SASL_SERVER_CALLBACK_HANDLER_CLASS",
+    ] {
+        let config = load_text("", &[(variable, "com.example.A")])
+            .and_then(|settings| server_config(&settings).map_err(|error| error.to_string()));
+        assert!(config.unwrap_err().contains(variable));
+    }
+}

@@ -11,6 +11,7 @@ use tailwater_client::{Config, Login};
 use tailwater_server::Protocol;
 
 use super::Usage;
+use crate::settings::jaas;
 
 /// Settings that hold a secret.
 const SECRETS: &[&str] = &[
@@ -22,9 +23,17 @@ const SECRETS: &[&str] = &[
 ];
 
 /// Whether it says where a secret is, and is none itself.
-fn is_reference(value: &str) -> bool {
+pub(super) fn is_reference(value: &str) -> bool {
     let places = ["file:", "env:", "command:"];
     places.iter().any(|place| value.starts_with(place))
+}
+
+/// Warns that `argument` was given a secret instead of a reference to one.
+pub(super) fn warn_of_command_line_secret(argument: &str) {
+    eprintln!(
+        "warning: {argument}: a secret on the command line is visible to all local users; use file:PATH, \
+         env:NAME or command:WORDS"
+    );
 }
 
 /// Refuses what a profile must not keep.
@@ -44,7 +53,9 @@ pub(super) fn secret(value: &str) -> anyhow::Result<Secret> {
         let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {path}"))?;
         text.lines().next().unwrap_or_default().to_owned()
     } else if let Some(name) = value.strip_prefix("env:") {
-        std::env::var(name).with_context(|| format!("the variable {name} is not set"))?
+        // The error of `var` would quote a value that is not UTF-8.
+        let value = std::env::var(name).ok();
+        value.with_context(|| format!("the variable {name} is not set, or is not UTF-8"))?
     } else if let Some(words) = value.strip_prefix("command:") {
         let words = shlex::split(words).unwrap_or_default();
         let (program, arguments) = words.split_first().context("command: names no program")?;
@@ -150,7 +161,10 @@ impl Credentials {
         let mechanism = self.text("sasl.mechanism").unwrap_or("SCRAM-SHA-256");
         let jaas = self
             .secret("sasl.jaas.config")?
-            .map_or_else(String::new, |jaas| jaas.0);
+            .filter(|text| !text.0.is_empty());
+        let jaas = jaas.map(|text| jaas::parse(&text.0)).transpose();
+        let jaas = jaas.map_err(|reason| Usage(format!("sasl.jaas.config: {reason}")))?;
+        let option = |name: &str| jaas.as_ref()?.options.get(name).cloned();
         if mechanism == "OAUTHBEARER" {
             let token = self.secret("sasl.oauthbearer.token")?;
             return Ok(Login::OAuthBearer(
@@ -158,9 +172,9 @@ impl Credentials {
             ));
         }
         let user = self.text("sasl.username").map(str::to_owned);
-        let user = user.or_else(|| option(&jaas, "username"));
+        let user = user.or_else(|| option("username"));
         let password = self.secret("sasl.password")?;
-        let password = password.or_else(|| option(&jaas, "password").map(Secret));
+        let password = password.or_else(|| option("password").map(Secret));
         let (user, password) = (
             user.ok_or_else(|| missing("sasl.username"))?,
             password.ok_or_else(|| missing("sasl.password"))?,
@@ -171,7 +185,8 @@ impl Credentials {
                 mechanism,
                 user,
                 password,
-                by_token: option(&jaas, "tokenauth").as_deref() == Some("true"),
+                by_token: option("tokenauth")
+                    .is_some_and(|value| value.eq_ignore_ascii_case("true")),
             }),
             _ => {
                 let text = format!(
@@ -181,14 +196,6 @@ impl Credentials {
             }
         }
     }
-}
-
-/// An option of a Java login module: `name="value"`.
-fn option(jaas: &str, name: &str) -> Option<String> {
-    let words = shlex::split(jaas.trim_end_matches(';'))?;
-    let mut values = words.iter().filter_map(|word| word.split_once('='));
-    let (_, value) = values.find(|(key, _)| *key == name)?;
-    Some(value.trim_end_matches(';').to_owned())
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@
 mod acls;
 mod bundle;
 mod check;
+mod client_file;
 mod completions;
 mod connections;
 mod consume;

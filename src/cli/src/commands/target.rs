@@ -1,15 +1,14 @@
 //! Which cluster is meant, and how to speak to it.
 
 use std::path::{Path, PathBuf};
+use std::sync::Once;
 use std::time::Duration;
 
-use anyhow::Context as _;
 use clap::Args;
 use tailwater_client::{Address, Client, Config, Thread, block_on};
 
-use super::credentials::Credentials;
-use super::{Usage, profiles};
-use crate::settings::properties;
+use super::credentials::{self, Credentials};
+use super::{Usage, client_file, profiles};
 
 /// The variable that names brokers where no flag does.
 const BOOTSTRAP: &str = "TAILWATER_BOOTSTRAP";
@@ -72,9 +71,11 @@ impl Target {
                 profile.settings.clear();
             }
         }
+        let mut ignored_keys = Vec::new();
         if let Some(path) = &self.file {
-            let bytes = std::fs::read(path).with_context(|| path.display().to_string())?;
-            let pairs = properties::parse(&properties::decode(bytes)).map_err(Usage)?;
+            let file = client_file::read(path, is_supported)?;
+            let pairs = file.settings;
+            ignored_keys = file.ignored_security_keys;
             let names_brokers = |(key, _): &(String, String)| {
                 matches!(key.as_str(), "bootstrap.servers" | "metadata.broker.list")
             };
@@ -92,7 +93,35 @@ impl Target {
             }
         }
         profile.settings.extend_from_slice(&self.setting);
+        self.warn_once(&ignored_keys);
         Ok((profile.bootstrap, profile.settings))
+    }
+
+    /// Prints warnings about these settings, once per process: a command may connect many times.
+    fn warn_once(&self, ignored_keys: &[String]) {
+        static WARNED: Once = Once::new();
+        let secrets = self
+            .setting
+            .iter()
+            .filter(|setting| credentials::check_kept(setting).is_err());
+        let secret_keys: Vec<_> = secrets
+            .filter_map(|setting| Some(setting.split_once('=')?.0))
+            .collect();
+        if secret_keys.is_empty() && ignored_keys.is_empty() {
+            return;
+        }
+        WARNED.call_once(|| {
+            for key in secret_keys {
+                credentials::warn_of_command_line_secret(&format!("-X {key}"));
+            }
+            if !ignored_keys.is_empty() {
+                let keys = ignored_keys.join(", ");
+                eprintln!(
+                    "warning: ignoring unsupported keys: {}",
+                    keys.escape_debug()
+                );
+            }
+        });
     }
 
     /// What a client is told.
@@ -109,23 +138,35 @@ impl Target {
 }
 
 pub(super) fn config(bootstrap: &str, settings: &[String]) -> anyhow::Result<Config> {
-    let brokers: Result<Vec<Address>, String> =
-        bootstrap.split(',').map(|one| one.trim().parse()).collect();
+    // Kafka's clients allow a protocol before an address, and a trailing comma.
+    let addresses = bootstrap.trim_end_matches([',', ' ']).split(',');
+    let addresses = addresses.map(|one| one.split_once("://").map_or(one, |(_, address)| address));
+    let brokers: Result<Vec<Address>, String> = addresses.map(|one| one.trim().parse()).collect();
     let mut config = Config::new(brokers.map_err(Usage)?);
     let mut credentials = Credentials::default();
     for setting in settings {
         let (key, value) = setting
             .split_once('=')
-            .ok_or_else(|| Usage(format!("-X {setting}: write KEY=VALUE")))?;
-        if !credentials.take(key, value) {
-            set(&mut config, key, value)?;
+            .filter(|(key, _)| !key.contains([':', ' ']))
+            // The argument is not quoted, because it may contain a secret.
+            .ok_or_else(|| Usage("-X takes KEY=VALUE".to_owned()))?;
+        if !credentials.take(key, value) && !set(&mut config, key, value)? {
+            return Err(Usage(format!("-X {key}: this client has no such setting yet")).into());
         }
     }
     credentials.apply(&mut config)?;
     Ok(config)
 }
 
-fn set(config: &mut Config, key: &str, value: &str) -> anyhow::Result<()> {
+/// Returns whether this client has the setting, even if the value is invalid.
+fn is_supported(key: &str, value: &str) -> bool {
+    matches!(key, "bootstrap.servers" | "metadata.broker.list")
+        || Credentials::default().take(key, value)
+        || !matches!(set(&mut Config::new(Vec::new()), key, value), Ok(false))
+}
+
+/// Applies a setting that is not about security. Returns whether the key is known.
+fn set(config: &mut Config, key: &str, value: &str) -> anyhow::Result<bool> {
     let wrong = || Usage(format!("-X {key}={value}: no such value"));
     let milliseconds = || {
         value
@@ -145,12 +186,9 @@ fn set(config: &mut Config, key: &str, value: &str) -> anyhow::Result<()> {
                 _ => return Err(wrong().into()),
             };
         }
-        _ => {
-            let text = format!("-X {key}: this client has no such setting yet");
-            return Err(Usage(text).into());
-        }
+        _ => return Ok(false),
     }
-    Ok(())
+    Ok(true)
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use tailwater_client::{DelegationToken, block_on};
 
 use super::output::{Column, Question};
 use super::target::Target;
+use crate::settings::properties;
 
 /// What to do with tokens.
 #[derive(Debug, Subcommand)]
@@ -63,7 +64,9 @@ fn settings(token: &DelegationToken, target: &Target) -> anyhow::Result<String> 
     let (bootstrap, others) = target.resolved()?;
     let is_login = |setting: &&String| setting.starts_with("sasl.");
     let others = others.iter().filter(|setting| !is_login(setting));
-    let others: String = others.map(|setting| format!("{setting}\n")).collect();
+    let others: String = others
+        .map(|setting| properties::escape(setting) + "\n")
+        .collect();
     Ok(format!(
         "bootstrap.servers={bootstrap}\n{others}sasl.mechanism=SCRAM-SHA-256\n\
          sasl.jaas.config=org.apache.kafka.common.security.scram.ScramLoginModule required \

@@ -75,7 +75,12 @@ impl Users {
             }),
             Users::Add(add) => add.question.change(&add.name, |target| {
                 let password = match &add.password {
-                    Some(place) => credentials::secret(place)?,
+                    Some(place) => {
+                        if !credentials::is_reference(place) {
+                            credentials::warn_of_command_line_secret("--password");
+                        }
+                        credentials::secret(place)?
+                    }
                     None => asked(&add.name)?,
                 };
                 if password.0.is_empty() {

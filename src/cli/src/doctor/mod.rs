@@ -83,6 +83,13 @@ pub(crate) fn doctor(
     let sentence = |error: crate::settings::SettingsError| error.to_string();
     let settings = boot::settings(line).map_err(sentence)?;
     let config = boot::server_config(&settings).map_err(sentence)?;
+    for warning in settings.warnings() {
+        eprintln!(
+            "warning: {}: {}",
+            warning.key.escape_debug(),
+            warning.reason
+        );
+    }
     let mut asked = Asked::of(&config, &settings);
     if secure {
         asked
@@ -112,8 +119,8 @@ pub(crate) fn doctor(
 
 impl Asked {
     fn of(config: &ServerConfig, settings: &Settings) -> Self {
-        let mut pairs = settings.broker_pairs();
-        let set = pairs.any(|(name, ..)| name == boot::CONNECTIONS_MAX);
+        // As it was set: `config` has the clamped value.
+        let connections_max = settings.value(boot::CONNECTIONS_MAX);
         Self {
             data_dir: existing(&config.data_dir),
             wal_dir: config.wal_dir.as_deref().map(existing),
@@ -128,7 +135,7 @@ impl Asked {
             poll: config.poll,
             engine: config.engine,
             memory_bytes: config.memory_bytes,
-            connections_max: set.then_some(config.limits.connections_max),
+            connections_max: connections_max.and_then(|(value, _)| value.trim().parse().ok()),
             doors: access::doors(config),
             keys: access::keys(config),
         }

@@ -6,10 +6,14 @@ use std::path::Path;
 
 use toml::{Table, Value};
 
-use super::{SettingsError, properties};
+use super::{SettingsError, properties, secrets};
 
-/// The file's keys and values. In a properties file a key may stand twice, and the last one counts.
-pub(super) fn read(path: &Path) -> Result<Vec<(String, String)>, SettingsError> {
+/// Returns the file's keys and values. In a properties file a key may occur twice, and the last value counts.
+/// A key that `is_known` rejects is returned only if an error message may quote it.
+pub(super) fn read(
+    path: &Path,
+    is_known: impl Fn(&str) -> bool,
+) -> Result<Vec<(String, String)>, SettingsError> {
     let name = path.display().to_string();
     #[expect(
         clippy::disallowed_methods,
@@ -23,17 +27,33 @@ pub(super) fn read(path: &Path) -> Result<Vec<(String, String)>, SettingsError> 
         .extension()
         .is_some_and(|extension| extension == "properties")
     {
-        let pairs = properties::parse(&properties::decode(bytes));
-        return pairs.map_err(|error| SettingsError::NotProperties { path: name, error });
+        let entries = properties::parse(&properties::decode(&bytes));
+        let entries = entries.map_err(|error| SettingsError::NotProperties {
+            path: name.clone(),
+            error,
+        })?;
+        let pair = |properties::Entry { line, key, value }| match is_known(&key)
+            || secrets::is_plausible_key(&key, &value)
+        {
+            true => Ok((key, value)),
+            false => Err(SettingsError::UnknownLine {
+                path: name.clone(),
+                line,
+            }),
+        };
+        return entries.into_iter().map(pair).collect();
     }
     let not_toml = |error: String| SettingsError::NotToml {
         path: name.clone(),
         error,
     };
     let text = String::from_utf8(bytes).map_err(|_| not_toml("it is not UTF-8".to_owned()))?;
-    let table: Table = text
-        .parse()
-        .map_err(|e: toml::de::Error| not_toml(e.message().to_owned()))?;
+    // The error's `Display` would quote the line, which may hold a secret.
+    let table: Table = text.parse().map_err(|error: toml::de::Error| {
+        let before = text.bytes().take(error.span().map_or(0, |span| span.start));
+        let line = 1 + before.filter(|byte| *byte == b'\n').count();
+        not_toml(format!("line {line}: {}", error.message()))
+    })?;
     let mut pairs = Vec::new();
     flatten(&name, "", &table, &mut pairs)?;
     Ok(pairs)

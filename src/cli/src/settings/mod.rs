@@ -7,12 +7,16 @@
 mod address;
 mod example;
 mod file;
+pub(crate) mod jaas;
 mod keys;
 mod kubernetes;
 mod parse;
 pub(crate) mod properties;
+pub(crate) mod providers;
+pub(crate) mod secrets;
 
-use std::collections::BTreeMap;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -71,6 +75,11 @@ pub(crate) enum SettingsError {
     NotProperties { path: String, error: String },
     #[error("`{name}` in {source_of_it} is a key that Kafka 4 does not have any more: remove it")]
     OfOldKafka { name: String, source_of_it: Source },
+    #[error(
+        "line {line} of {path} sets no known key, and is not shown because it may be part of a secret: if it \
+         continues the line above, end that line with a backslash"
+    )]
+    UnknownLine { path: String, line: usize },
     #[error("unknown key `{name}` in {source_of_it}{}", did_you_mean(.nearest))]
     UnknownKey {
         name: String,
@@ -86,8 +95,9 @@ pub(crate) enum SettingsError {
     },
     #[error("`{name}` is not set: {reason}")]
     Missing { name: String, reason: String },
-    #[error("--set takes KEY=VALUE, not `{0}`")]
-    NotAPair(String),
+    /// The argument is not quoted, because it may contain a secret.
+    #[error("--set takes KEY=VALUE, but number {position} of them is not of that form")]
+    NotAPair { position: usize },
 }
 
 fn did_you_mean(name: &Option<String>) -> String {
@@ -107,9 +117,24 @@ pub(crate) struct CommandLine {
 }
 
 /// Every value with its source. A key that nobody set is absent unless the table has a default.
-#[derive(Debug)]
 pub(crate) struct Settings {
     values: BTreeMap<String, (String, Source)>,
+    warnings: RefCell<BTreeSet<Warning>>,
+}
+
+impl fmt::Debug for Settings {
+    /// Shows the keys only: values may be secret.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_set().entries(self.values.keys()).finish()
+    }
+}
+
+/// A setting that is accepted, but is unsafe or does not apply as written.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Warning {
+    pub(crate) key: String,
+    /// What applies instead, or what to change. Never contains a secret.
+    pub(crate) reason: String,
 }
 
 /// Says whether a name is one of Kafka's broker keys and lists them, so that this module need
@@ -138,6 +163,7 @@ impl Settings {
         let known = Known::new(broker_keys);
         let mut settings = Self {
             values: BTreeMap::new(),
+            warnings: RefCell::default(),
         };
         for key in KEYS {
             if let Some(default) = key.default {
@@ -151,15 +177,58 @@ impl Settings {
         for (name, value) in &command_line.flags {
             settings.put(name, value.clone(), Source::Flag(format!("--{name}")));
         }
-        for pair in &command_line.pairs {
-            let (name, value) = pair
+        for (position, pair) in (1..).zip(&command_line.pairs) {
+            // In `KEY:SECRET==` the text before the equals sign is no key either.
+            let pair = pair
                 .split_once('=')
-                .ok_or_else(|| SettingsError::NotAPair(pair.clone()))?;
-            let source = Source::Flag("--set".to_owned());
-            known.require(name, &source)?;
-            settings.put(name, value.to_owned(), source);
+                .filter(|(name, _)| !name.contains([':', ' ']));
+            let (name, value) = pair.ok_or(SettingsError::NotAPair { position })?;
+            settings.put_checked(
+                name,
+                value.to_owned(),
+                Source::Flag("--set".to_owned()),
+                &known,
+            )?;
         }
+        settings.resolve_secrets()?;
         Ok(settings)
+    }
+
+    /// Sets a key that a user wrote. A key that Kafka 4 has removed is ignored, as Kafka ignores it.
+    fn put_checked(
+        &mut self,
+        name: &str,
+        value: String,
+        source: Source,
+        known: &Known<'_>,
+    ) -> Result<(), SettingsError> {
+        // A broker with this key is meant to join another cluster.
+        if known.broker_keys.had(name) && name != "zookeeper.connect" {
+            self.warn(name, "ignored: Kafka 4 no longer has this key");
+            return Ok(());
+        }
+        known.require(name, &source)?;
+        self.put(name, value, source);
+        Ok(())
+    }
+
+    /// Records a warning, to be reported once the whole configuration is accepted.
+    pub(crate) fn warn(&self, key: &str, reason: &str) {
+        let (key, reason) = (key.to_owned(), reason.to_owned());
+        self.warnings.borrow_mut().insert(Warning { key, reason });
+    }
+
+    /// Returns the warnings so far, ordered by key.
+    pub(crate) fn warnings(&self) -> BTreeSet<Warning> {
+        self.warnings.borrow().clone()
+    }
+
+    /// Returns the error for a key's current value, or for its absence.
+    pub(crate) fn reject(&self, name: &str, reason: String) -> SettingsError {
+        match self.value(name) {
+            Some((value, source)) => Self::bad(name, value, source, reason),
+            None => Self::missing(name, reason),
+        }
     }
 
     /// Sets a key, whoever has set it before.
@@ -169,9 +238,9 @@ impl Settings {
 
     fn read_file(&mut self, path: &Path, known: &Known<'_>) -> Result<(), SettingsError> {
         let source = Source::File(path.to_owned());
-        for (name, value) in file::read(path)? {
-            known.require(&name, &source)?;
-            self.put(&name, value, source.clone());
+        let is_known = |name: &str| known.has(name) || known.broker_keys.had(name);
+        for (name, value) in file::read(path, is_known)? {
+            self.put_checked(&name, value, source.clone(), known)?;
         }
         Ok(())
     }
@@ -191,9 +260,9 @@ impl Settings {
                 continue;
             }
             let source = Source::Environment(variable.to_string());
-            let value = value.into_string().map_err(|value| {
+            let value = value.into_string().map_err(|_| {
                 let reason = "expected text in UTF-8".to_owned();
-                Self::bad(rest, &value.to_string_lossy(), &source, reason)
+                Self::bad(rest, secrets::HIDDEN, &source, reason)
             })?;
             match known.of_environment(rest) {
                 Some(name) => self.put(&name, value, source),
@@ -282,8 +351,13 @@ impl Settings {
         SettingsError::Missing { name, reason }
     }
 
-    /// The sentence for a value that `name` cannot have.
+    /// Returns the error for an invalid value. A secret value is hidden; `reason` must not contain one.
     pub(crate) fn bad(name: &str, value: &str, source: &Source, reason: String) -> SettingsError {
+        let value = if secrets::is_hidden(name, value) {
+            secrets::HIDDEN
+        } else {
+            value
+        };
         SettingsError::BadValue {
             name: name.to_owned(),
             value: value.to_owned(),
@@ -311,8 +385,12 @@ impl<'a> Known<'a> {
         Self { names, broker_keys }
     }
 
+    fn has(&self, name: &str) -> bool {
+        KEYS.iter().any(|key| key.name == name) || self.broker_keys.has(name)
+    }
+
     fn require(&self, name: &str, source: &Source) -> Result<(), SettingsError> {
-        if KEYS.iter().any(|key| key.name == name) || self.broker_keys.has(name) {
+        if self.has(name) {
             return Ok(());
         }
         if self.broker_keys.had(name) {

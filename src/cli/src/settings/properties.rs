@@ -1,51 +1,89 @@
-//! Reading a Java properties file, such as Kafka's `server.properties`, as `java.util.Properties` does.
+//! Java properties files, such as Kafka's `server.properties` and `client.properties`, parsed as by
+//! `java.util.Properties`.
 
+use std::fmt::Write as _;
 use std::iter::Peekable;
 use std::str::Chars;
 
-/// The file's keys and values, in its order; of a key that stands there twice the last value counts.
-///
-/// # Errors
-/// A `\u` without its four digits, which Java refuses too.
-pub(crate) fn parse(text: &str) -> Result<Vec<(String, String)>, String> {
-    logical_lines(text).iter().map(|line| pair(line)).collect()
+/// One key and its value.
+pub(crate) struct Entry {
+    /// The line on which it begins, counted from 1.
+    pub(crate) line: usize,
+    pub(crate) key: String,
+    pub(crate) value: String,
 }
 
-/// Java reads a file as Latin-1, and people write UTF-8: which of both it is can be told.
-pub(crate) fn decode(bytes: Vec<u8>) -> String {
-    String::from_utf8(bytes)
-        .unwrap_or_else(|error| error.as_bytes().iter().copied().map(char::from).collect())
+/// Returns the entries in file order. If a key occurs twice, the last value counts.
+///
+/// # Errors
+/// A `\u` without four hexadecimal digits, which Java rejects too. The message quotes no input.
+pub(crate) fn parse(text: &str) -> Result<Vec<Entry>, String> {
+    let entry = |(line, text): (usize, String)| match pair(&text) {
+        Some((key, value)) => Ok(Entry { line, key, value }),
+        None => Err(format!(
+            "line {line}: `\\u` must be followed by four hexadecimal digits"
+        )),
+    };
+    logical_lines(text).into_iter().map(entry).collect()
+}
+
+/// Decodes a file as UTF-8 without its byte order mark, or as Latin-1 if it is not valid UTF-8.
+pub(crate) fn decode(bytes: &[u8]) -> String {
+    match std::str::from_utf8(bytes) {
+        Ok(text) => text.trim_start_matches('\u{feff}').to_owned(),
+        Err(_) => decode_latin1(bytes),
+    }
+}
+
+/// Decodes a file as Kafka does.
+pub(crate) fn decode_latin1(bytes: &[u8]) -> String {
+    bytes.iter().copied().map(char::from).collect()
+}
+
+/// Escapes a value so that it is read back unchanged in either encoding.
+pub(crate) fn escape(value: &str) -> String {
+    let mut escaped = String::new();
+    for unit in value.encode_utf16() {
+        match u8::try_from(unit) {
+            Ok(b'\\') => escaped.push_str("\\\\"),
+            Ok(b' ') if escaped.is_empty() => escaped.push_str("\\ "),
+            Ok(byte @ b' '..=b'~') => escaped.push(char::from(byte)),
+            _ => {
+                let _ = write!(escaped, "\\u{unit:04x}");
+            }
+        }
+    }
+    escaped
 }
 
 const BLANKS: [char; 3] = [' ', '\t', '\u{c}'];
 
-/// Lines without comments and empty ones; those that end in a backslash go on with the next.
-fn logical_lines(text: &str) -> Vec<String> {
+/// Joins continuation lines and drops comments and blank lines. Each result has the number of its first line.
+fn logical_lines(text: &str) -> Vec<(usize, String)> {
     let mut lines = Vec::new();
-    let mut begun: Option<String> = None;
-    for line in text.replace("\r\n", "\n").split(['\n', '\r']) {
+    let (mut first, mut pending) = (0, String::new());
+    for (index, line) in text.replace("\r\n", "\n").split(['\n', '\r']).enumerate() {
         let line = line.trim_start_matches(BLANKS);
-        if begun.is_none() && (line.is_empty() || line.starts_with(['#', '!'])) {
-            continue;
+        if pending.is_empty() {
+            if line.is_empty() || line.starts_with(['#', '!']) {
+                continue;
+            }
+            first = index + 1;
         }
+        pending.push_str(line);
         let backslashes = line.bytes().rev().take_while(|byte| *byte == b'\\').count();
-        let goes_on = backslashes % 2 == 1;
-        let line = line
-            .get(..line.len() - usize::from(goes_on))
-            .unwrap_or(line);
-        let whole = begun.take().unwrap_or_default() + line;
-        if goes_on {
-            begun = Some(whole);
+        if backslashes % 2 == 1 {
+            pending.pop();
         } else {
-            lines.push(whole);
+            lines.push((first, std::mem::take(&mut pending)));
         }
     }
-    lines.extend(begun);
+    lines.extend((!pending.is_empty()).then_some((first, pending)));
     lines
 }
 
 /// The key ends at the first `=`, `:` or blank that has no backslash before it.
-fn pair(line: &str) -> Result<(String, String), String> {
+fn pair(line: &str) -> Option<(String, String)> {
     let mut escaped = false;
     let end = line.find(|letter: char| {
         let ends = !escaped && (letter == '=' || letter == ':' || BLANKS.contains(&letter));
@@ -55,10 +93,10 @@ fn pair(line: &str) -> Result<(String, String), String> {
     let (key, rest) = line.split_at(end.unwrap_or(line.len()));
     let rest = rest.trim_start_matches(BLANKS);
     let value = rest.strip_prefix(['=', ':']).unwrap_or(rest);
-    Ok((unescape(key)?, unescape(value.trim_start_matches(BLANKS))?))
+    Some((unescape(key)?, unescape(value.trim_start_matches(BLANKS))?))
 }
 
-fn unescape(text: &str) -> Result<String, String> {
+fn unescape(text: &str) -> Option<String> {
     let mut letters = text.chars().peekable();
     let mut units = Vec::new();
     while let Some(letter) = letters.next() {
@@ -80,17 +118,16 @@ fn unescape(text: &str) -> Result<String, String> {
         units.extend_from_slice(letter.encode_utf16(&mut [0; 2]));
     }
     // A letter beyond the first 65,536 is written as two units.
-    Ok(String::from_utf16_lossy(&units))
+    Some(String::from_utf16_lossy(&units))
 }
 
 /// The four digits behind `\u`.
-fn unit(letters: &mut Peekable<Chars<'_>>) -> Result<u16, String> {
+fn unit(letters: &mut Peekable<Chars<'_>>) -> Option<u16> {
     let digits: String = (0..4)
         .map_while(|_| letters.next_if(char::is_ascii_hexdigit))
         .collect();
     let unit = u16::from_str_radix(&digits, 16).ok();
     unit.filter(|_| digits.len() == 4)
-        .ok_or_else(|| format!("`\\u{digits}` has to have four hexadecimal digits"))
 }
 
 #[cfg(test)]
@@ -98,7 +135,8 @@ mod tests {
     use super::*;
 
     fn read(text: &str) -> Vec<(String, String)> {
-        parse(text).unwrap()
+        let entries = parse(text).unwrap().into_iter();
+        entries.map(|entry| (entry.key, entry.value)).collect()
     }
 
     fn one(text: &str) -> (String, String) {
@@ -135,19 +173,30 @@ mod tests {
             expected.map(|(k, v)| (k.to_owned(), v.to_owned()))
         );
         assert_eq!(one("a=1\\"), ("a".to_owned(), "1".to_owned()));
-        assert!(read("").is_empty());
+        assert!(read("").is_empty() && read("\\\n# comment\n\\\n\n").is_empty());
     }
 
     #[test]
     fn escapes_are_javas() {
         let text = r"a=C:\\data\t\u00e4\uD83D\uDE00\q";
         assert_eq!(one(text).1, "C:\\data\tä😀q");
-        assert!(parse(r"a=\u00g0").unwrap_err().contains("four"));
+        let error = parse("#\n\na=\\u00g0").err().unwrap();
+        assert!(
+            error.starts_with("line 3") && !error.contains("00"),
+            "{error}"
+        );
     }
 
     #[test]
     fn a_file_is_utf_8_or_latin_1() {
-        assert_eq!(decode("ä".as_bytes().to_vec()), "ä");
-        assert_eq!(decode(vec![0xe4]), "ä");
+        assert_eq!(decode("\u{feff}ä".as_bytes()), "ä");
+        assert_eq!(decode(&[0xe4]), "ä");
+    }
+
+    #[test]
+    fn escaped_values_round_trip() {
+        let value = " a\\u\n😀ä=#\\";
+        assert!(escape(value).is_ascii());
+        assert_eq!(one(&format!("k={}", escape(value))).1, value);
     }
 }

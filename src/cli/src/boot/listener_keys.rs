@@ -1,0 +1,217 @@
+//! Checks that no listener setting which restricts access is silently ignored.
+//!
+//! A restriction that is meant for an existing listener and would not apply fails startup. A key for a listener or a
+//! protocol that this broker does not serve protects nothing here, and gets a warning.
+
+use tailwater_broker::BrokerSettings;
+use tailwater_security::tls::ClientAuth;
+use tailwater_server::{ListenerConfig, Mechanism};
+
+use super::listeners::items;
+use crate::settings::{Settings, SettingsError, jaas};
+
+const PREFIX: &str = "listener.name.";
+const MECHANISMS: &str = "sasl.enabled.mechanisms";
+const RECEIVE_SIZE: &str = "sasl.server.max.receive.size";
+const CLIENT_AUTH: &str = "ssl.client.auth";
+const TRUSTED_PEM: &str = "ssl.truststore.certificates";
+const TRUSTSTORE: &str = "ssl.truststore.location";
+
+/// Checks all JAAS configurations and `listener.name.*` keys against the configured listeners.
+///
+/// # Errors
+/// The first key that cannot be honoured.
+pub(super) fn check(
+    settings: &Settings,
+    listeners: &[ListenerConfig],
+) -> Result<(), SettingsError> {
+    for (name, value, _) in settings.broker_pairs() {
+        let Some(key) = BrokerSettings::base_name(name) else {
+            continue;
+        };
+        let scope = name
+            .strip_prefix(PREFIX)
+            .and_then(|rest| rest.strip_suffix(key));
+        let scope = scope.map(|scope| Scope::new(scope.trim_end_matches('.'), listeners));
+        let checked = match scope {
+            _ if key == "sasl.jaas.config" => check_jaas(value, scope, listeners),
+            Some(scope) if BrokerSettings::has_effect(name) => {
+                check_scope(settings, name, key, scope)
+            }
+            _ => Ok(()),
+        };
+        checked.map_err(|reason| settings.reject(name, reason))?;
+    }
+    let mut with_sasl = listeners.iter().filter(|listener| listener.sasl.is_some());
+    with_sasl.try_for_each(|listener| check_sasl_listener(settings, listener))
+}
+
+/// The `LISTENER` or `LISTENER.MECHANISM` part of a key.
+#[derive(Clone, Copy)]
+struct Scope<'a> {
+    text: &'a str,
+    /// The listener that it names, in any case.
+    listener: Option<&'a ListenerConfig>,
+    mechanism: Option<&'a str>,
+}
+
+impl<'a> Scope<'a> {
+    fn new(text: &'a str, listeners: &'a [ListenerConfig]) -> Self {
+        let find = |name: &str| {
+            listeners
+                .iter()
+                .find(|listener| listener.name == name.to_uppercase())
+        };
+        let (listener, mechanism) = match (find(text), text.split_once('.')) {
+            (None, Some((name, mechanism))) => (find(name), Some(mechanism)),
+            (listener, _) => (listener, None),
+        };
+        Self {
+            text,
+            listener,
+            mechanism,
+        }
+    }
+
+    /// Returns why `key` is not read with this prefix, if it is not.
+    fn mismatch(&self, key: &str) -> Option<&'static str> {
+        if self.text != self.text.to_lowercase() {
+            return Some("it has no effect: write the listener and the mechanism in lower case");
+        }
+        let mechanism = self.mechanism?;
+        let is_known =
+            mechanism == "gssapi" || Mechanism::from_name(&mechanism.to_uppercase()).is_some();
+        let applies = match key {
+            MECHANISMS | RECEIVE_SIZE => false,
+            _ if key.starts_with("sasl.oauthbearer.") => mechanism == "oauthbearer",
+            _ => is_known && !key.starts_with("ssl."),
+        };
+        (!applies).then_some(
+            "it has no effect with this mechanism in its name: correct or remove the mechanism",
+        )
+    }
+}
+
+fn check_scope(settings: &Settings, name: &str, key: &str, scope: Scope<'_>) -> Result<(), String> {
+    let is_served = scope
+        .listener
+        .is_some_and(|listener| match key.starts_with("ssl.") {
+            true => listener.tls.is_some(),
+            false => listener.sasl.is_some(),
+        });
+    if !is_served {
+        settings.warn(
+            name,
+            "ignored: no listener for clients has this name and uses this protocol",
+        );
+        return Ok(());
+    }
+    if let Some(reason) = scope.mismatch(key) {
+        // The broker's own certificate restricts nobody.
+        if !key.starts_with("ssl.key") {
+            return Err(reason.to_owned());
+        }
+        settings.warn(name, reason);
+    }
+    let text = |name: &str| settings.value(name).map(|(value, _)| value.trim());
+    let is_set = |value: Option<&str>| value.is_some_and(|value| !value.is_empty());
+    match key {
+        RECEIVE_SIZE => {
+            let size = |name| text(name).and_then(|value| value.parse::<usize>().ok());
+            let shared = size(key).unwrap_or_else(|| BrokerSettings::default().login_bytes_max);
+            let reason = format!("all listeners share one limit, now {shared}: set {key}");
+            match size(name) {
+                Some(own) if own < shared => return Err(reason),
+                Some(own) if own > shared => settings.warn(name, &reason),
+                _ => {}
+            }
+        }
+        TRUSTSTORE | TRUSTED_PEM if is_set(text(name)) => {
+            let own_pem = text(&format!("{PREFIX}{}.{TRUSTED_PEM}", scope.text));
+            if is_set(text("tls-client-ca")) {
+                return Err("tls-client-ca would override it: keep one of them".to_owned());
+            }
+            if key == TRUSTSTORE && is_set(own_pem.or_else(|| text(TRUSTED_PEM))) {
+                return Err(format!("{TRUSTED_PEM} would override it: keep one of them"));
+            }
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
+fn check_sasl_listener(
+    settings: &Settings,
+    listener: &ListenerConfig,
+) -> Result<(), SettingsError> {
+    let prefix = format!("{PREFIX}{}.", listener.name.to_lowercase());
+    let own = format!("{prefix}{MECHANISMS}");
+    let name = settings.value(&own).map_or(MECHANISMS, |_| &own);
+    if settings
+        .value(name)
+        .is_some_and(|(list, _)| items(list).next().is_none())
+    {
+        let reason = format!(
+            "the SASL listener {} needs at least one mechanism",
+            listener.name
+        );
+        return Err(settings.reject(name, reason));
+    }
+    let own = format!("{prefix}{CLIENT_AUTH}");
+    let is_requested = settings
+        .value(CLIENT_AUTH)
+        .is_some_and(|(value, _)| value.trim() != "none");
+    let is_off = listener
+        .tls
+        .as_ref()
+        .is_some_and(|tls| tls.client_auth == ClientAuth::None);
+    if is_requested && is_off && settings.value(&own).is_none() {
+        let reason = format!("as in Kafka, it does not apply to SASL_SSL listeners: set {own}");
+        settings.warn(CLIENT_AUTH, &reason);
+    }
+    Ok(())
+}
+
+/// Accepts Kafka's own login modules, without the options that restrict who can authenticate.
+fn check_jaas(
+    value: &str,
+    scope: Option<Scope<'_>>,
+    listeners: &[ListenerConfig],
+) -> Result<(), String> {
+    if value.trim().is_empty() {
+        return Ok(());
+    }
+    let module = jaas::parse(value)?;
+    let has_option = |prefix| module.options.keys().any(|name| name.starts_with(prefix));
+    let serves_plain = |listener: &ListenerConfig| {
+        listener
+            .sasl
+            .as_ref()
+            .is_some_and(|sasl| sasl.mechanisms.contains(&Mechanism::Plain))
+    };
+    let applies_to_plain = match scope {
+        Some(scope) => scope.listener.is_some_and(serves_plain),
+        None => listeners.iter().any(serves_plain),
+    };
+    if applies_to_plain && has_option("user_") {
+        return Err("it lists users with their passwords, which this broker does not read from its \
+                    configuration: `tailwater users add NAME` creates a credential for both SCRAM and PLAIN"
+            .to_owned());
+    }
+    if has_option("unsecuredValidator") {
+        return Err("the unsecuredValidator options are not supported, and ignoring them could admit clients \
+                    that they reject"
+            .to_owned());
+    }
+    let is_gssapi = scope.is_some_and(|scope| scope.mechanism == Some("gssapi"));
+    match module.class.as_str() {
+        "org.apache.kafka.common.security.plain.PlainLoginModule"
+        | "org.apache.kafka.common.security.scram.ScramLoginModule"
+        | "org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule" => Ok(()),
+        // GSSAPI is never offered.
+        "com.sun.security.auth.module.Krb5LoginModule" if is_gssapi => Ok(()),
+        _ => Err("Java plug-ins cannot run here, and ignoring this login module could admit clients that it \
+                  rejects: use Kafka's PlainLoginModule, ScramLoginModule or OAuthBearerLoginModule"
+            .to_owned()),
+    }
+}

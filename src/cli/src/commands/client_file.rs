@@ -1,0 +1,97 @@
+//! The client properties file of `-F`, read as Kafka's tools read `--command-config`.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use anyhow::Context as _;
+
+use super::Usage;
+use crate::settings::properties::{self, Entry};
+use crate::settings::providers::Providers;
+use crate::settings::secrets::unfold_pem;
+
+const JAAS: &str = "sasl.jaas.config";
+
+/// The contents of a client properties file.
+#[derive(Default)]
+pub(super) struct ClientFile {
+    /// The supported keys with their final values, in file order.
+    pub(super) settings: Vec<(String, String)>,
+    /// Unsupported keys that look like security settings.
+    pub(super) ignored_security_keys: Vec<String>,
+}
+
+/// Reads the file and drops the entries that `is_supported` rejects, since one file often serves many programs.
+///
+/// # Errors
+/// The file cannot be read or parsed, or a config provider placeholder cannot be resolved.
+pub(super) fn read(
+    path: &Path,
+    is_supported: fn(&str, &str) -> bool,
+) -> anyhow::Result<ClientFile> {
+    let bytes = std::fs::read(path).with_context(|| path.display().to_string())?;
+    let file = parse(&bytes, is_supported);
+    Ok(file.map_err(|error| Usage(format!("{}: {error}", path.display())))?)
+}
+
+fn parse(bytes: &[u8], is_supported: fn(&str, &str) -> bool) -> Result<ClientFile, String> {
+    let entries = properties::parse(&properties::decode(bytes))?;
+    // Only Java reads JAAS, and it decodes the file as Latin-1: send the same password as it would.
+    let as_java = properties::parse(&properties::decode_latin1(bytes))?;
+    let all = entries
+        .iter()
+        .chain(as_java.iter().filter(|entry| entry.key == JAAS));
+    let mut values: BTreeMap<&str, &str> = all.map(|entry| (&*entry.key, &*entry.value)).collect();
+    let providers =
+        Providers::declared(&values).map_err(|error| format!("{}: {}", error.key, error.reason))?;
+    let mut file = ClientFile::default();
+    for Entry { key, .. } in entries.iter().rev() {
+        let Some(value) = values.remove(&**key) else {
+            continue;
+        };
+        if is_supported(key, value.trim()) {
+            let value = providers
+                .resolve(value)
+                .map_err(|reason| format!("{key}: {reason}"))?;
+            let value = match &**key {
+                // Java trims every value. This key is librdkafka's, which keeps trailing spaces.
+                "sasl.password" => value,
+                _ if value.contains("-----BEGIN ") => unfold_pem(&value),
+                _ => value.trim().to_owned(),
+            };
+            file.settings.push((key.clone(), value));
+        } else if ["ssl.", "sasl.", "security."]
+            .iter()
+            .any(|prefix| key.starts_with(prefix))
+        {
+            file.ignored_security_keys.push(key.clone());
+        }
+    }
+    file.settings.reverse();
+    Ok(file)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn supported_keys_get_the_values_that_their_own_tools_read() {
+        let text = "client.id=a\nacks=${x:y}\nsasl.jaas.config=ä\nsasl.password=ä \nclient.id=b \nssl.other=c";
+        let file = parse(text.as_bytes(), |key, _| {
+            !["acks", "ssl.other"].contains(&key)
+        })
+        .unwrap();
+        let settings: Vec<_> = file
+            .settings
+            .iter()
+            .map(|(key, value)| (&**key, &**value))
+            .collect();
+        assert_eq!(
+            settings,
+            [(JAAS, "Ã¤"), ("sasl.password", "ä "), ("client.id", "b")]
+        );
+        assert_eq!(file.ignored_security_keys, ["ssl.other"]);
+        assert!(parse(b"sasl.password=${file:/a:b}", |_, _| true).is_err());
+    }
+}

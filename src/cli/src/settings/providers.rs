@@ -1,0 +1,188 @@
+//! Kafka's built-in config providers (KIP-297, KIP-421, KIP-887): `${NAME:PATH:KEY}` placeholders in values.
+//!
+//! Kafka leaves a placeholder that it cannot resolve in the value. Here that is an error, because the placeholder
+//! would otherwise become a guessable secret. Only local configuration is resolved, never a value from a client, so
+//! the providers' `allowed.paths` and `allowlist.pattern` parameters have nothing to protect and are not read.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use super::properties;
+
+/// The key that lists the providers' names, and the prefix of their settings.
+pub(crate) const PROVIDERS_KEY: &str = "config.providers";
+
+const PACKAGE: &str = "org.apache.kafka.common.config.provider";
+
+#[derive(Clone, Copy)]
+enum Provider {
+    /// `${NAME:PATH:KEY}`: a key of a properties file.
+    File,
+    /// `${NAME:DIRECTORY:FILE}`: the contents of a file.
+    Directory,
+    /// `${NAME:VARIABLE}`: an environment variable.
+    Environment,
+}
+
+/// The providers that a configuration declares, by name.
+pub(crate) struct Providers(BTreeMap<String, Provider>);
+
+/// A provider declaration that cannot be honoured.
+pub(crate) struct InvalidProvider {
+    /// The key at fault.
+    pub(crate) key: String,
+    /// What is wrong with it.
+    pub(crate) reason: String,
+}
+
+impl Providers {
+    /// Reads `config.providers` and `config.providers.NAME.class`.
+    ///
+    /// # Errors
+    /// A listed provider has no class, or a class is not one of Kafka's own.
+    pub(crate) fn declared(pairs: &BTreeMap<&str, &str>) -> Result<Self, InvalidProvider> {
+        let mut classes = BTreeMap::new();
+        for (key, class) in pairs {
+            let name = key.strip_prefix("config.providers.");
+            let Some(name) = name.and_then(|name| name.strip_suffix(".class")) else {
+                continue;
+            };
+            let provider = match class.trim().strip_prefix(PACKAGE) {
+                Some(".FileConfigProvider") => Provider::File,
+                Some(".DirectoryConfigProvider") => Provider::Directory,
+                Some(".EnvVarConfigProvider") => Provider::Environment,
+                _ => {
+                    return Err(InvalidProvider {
+                        key: (*key).to_owned(),
+                        reason: format!(
+                            "Java plug-ins cannot run here: use FileConfigProvider, DirectoryConfigProvider or \
+                             EnvVarConfigProvider of {PACKAGE}"
+                        ),
+                    });
+                }
+            };
+            classes.insert(name, provider);
+        }
+        let names = pairs.get(PROVIDERS_KEY).copied().unwrap_or_default();
+        let names = names
+            .split(',')
+            .map(str::trim)
+            .filter(|name| !name.is_empty());
+        let providers = names.map(|name| match classes.get(name) {
+            Some(provider) => Ok((name.to_owned(), *provider)),
+            None => Err(InvalidProvider {
+                key: PROVIDERS_KEY.to_owned(),
+                reason: format!("{PROVIDERS_KEY}.{name}.class is not set"),
+            }),
+        });
+        providers.collect::<Result<_, _>>().map(Self)
+    }
+
+    /// Replaces every placeholder in `value`. Replacements are not expanded again.
+    ///
+    /// # Errors
+    /// Why a placeholder cannot be resolved. The message contains no secret.
+    pub(crate) fn resolve(&self, value: &str) -> Result<String, String> {
+        let (mut resolved, mut rest) = (String::new(), value);
+        while let Some((before, name, reference, after)) = first_placeholder(rest) {
+            let provider = self.0.get(name).ok_or(
+                "it contains a ${PROVIDER:...} placeholder whose provider is not listed in config.providers",
+            )?;
+            resolved.push_str(before);
+            resolved.push_str(&provider.read(reference)?);
+            rest = after;
+        }
+        Ok(resolved + rest)
+    }
+}
+
+/// Returns whether `value` contains a placeholder.
+pub(crate) fn has_placeholder(value: &str) -> bool {
+    first_placeholder(value).is_some()
+}
+
+/// Splits text into `BEFORE${NAME:REFERENCE}AFTER`. Braces without a colon are no placeholder.
+fn first_placeholder(text: &str) -> Option<(&str, &str, &str, &str)> {
+    text.match_indices("${").find_map(|(start, _)| {
+        let (before, rest) = text.split_at(start);
+        let (inner, after) = rest.strip_prefix("${")?.split_once('}')?;
+        let (name, reference) = inner.split_once(':')?;
+        Some((before, name, reference, after))
+    })
+}
+
+impl Provider {
+    fn read(self, reference: &str) -> Result<String, String> {
+        let (path, key) = reference.split_once(':').unwrap_or(("", reference));
+        let read = |path: &Path| {
+            std::fs::read_to_string(path)
+                .map_err(|error| format!("cannot read {}: {error}", path.display()))
+        };
+        match (self, path) {
+            // The error of `var` would quote a value that is not UTF-8.
+            (Self::Environment, "") => std::env::var(key)
+                .map_err(|_| format!("the environment variable {key} is not set, or is not UTF-8")),
+            (Self::Environment, _) => Err("expected ${PROVIDER:VARIABLE}".to_owned()),
+            (_, "") => Err("expected ${PROVIDER:PATH:KEY}".to_owned()),
+            (Self::Directory, _) => read(&Path::new(path).join(key)),
+            (Self::File, _) => {
+                let entries = properties::parse(&read(Path::new(path))?);
+                let entries = entries.map_err(|error| format!("{path}: {error}"))?;
+                let entry = entries.into_iter().rfind(|entry| entry.key == key);
+                entry
+                    .map(|entry| entry.value)
+                    .ok_or_else(|| format!("{path} has no key {key}"))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn builtin_providers_resolve_placeholders() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("secrets"), "a=1\na=${d:x}").unwrap();
+        let classes =
+            ["File", "Directory", "EnvVar"].map(|kind| format!("{PACKAGE}.{kind}ConfigProvider"));
+        let pairs = [
+            (PROVIDERS_KEY, "f, d,e"),
+            ("config.providers.f.class", &classes[0]),
+            ("config.providers.d.class", &classes[1]),
+            ("config.providers.e.class", &classes[2]),
+        ];
+        let providers = Providers::declared(&pairs.into()).ok().unwrap();
+        let resolve =
+            |value: &str| providers.resolve(&value.replace("DIR", dir.path().to_str().unwrap()));
+        assert_eq!(
+            resolve("<${f:DIR/secrets:a}${cn}>").unwrap(),
+            "<${d:x}${cn}>"
+        );
+        assert_eq!(resolve("${d:DIR:secrets}").unwrap(), "a=1\na=${d:x}");
+        assert_eq!(resolve("${e:PATH}").ok(), std::env::var("PATH").ok());
+        for value in [
+            "${f:DIR/secrets:b}",
+            "${d:DIR:b}",
+            "${e:NEVER_SET}",
+            "${vault:a:b}",
+            "${f:a}",
+        ] {
+            assert!(resolve(value).is_err(), "{value}");
+        }
+    }
+
+    #[test]
+    fn custom_and_incomplete_providers_are_rejected() {
+        for pair in [
+            ("config.providers.v.class", "com.example.Vault"),
+            (PROVIDERS_KEY, "v"),
+        ] {
+            assert_eq!(
+                Providers::declared(&[pair].into()).err().unwrap().key,
+                pair.0
+            );
+        }
+    }
+}

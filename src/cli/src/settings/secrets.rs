@@ -1,0 +1,119 @@
+//! Secret values: which keys hold them, how they are resolved, and how they are kept out of messages.
+
+use tailwater_broker::BrokerSettings;
+
+use super::providers::{PROVIDERS_KEY, Providers, has_placeholder};
+use super::{KEYS, Settings, SettingsError, Source};
+
+/// What a message shows in place of a secret.
+pub(super) const HIDDEN: &str = "[hidden]";
+
+/// Keys whose values are typed as passwords but are public.
+const CERTIFICATE_KEYS: [&str; 2] = [
+    "ssl.keystore.certificate.chain",
+    "ssl.truststore.certificates",
+];
+
+/// Returns whether messages must not show this value of the key.
+pub(super) fn is_hidden(name: &str, value: &str) -> bool {
+    // These two take a file, but are easily given the secret itself.
+    matches!(name, "admin-token" | "first-user")
+        || BrokerSettings::is_secret(name)
+        || embeds_secret(value)
+}
+
+/// Returns whether a value contains a private key, or a secret's line that a stray backslash has joined to it.
+fn embeds_secret(value: &str) -> bool {
+    let markers = [
+        "PRIVATE KEY-----",
+        ".password=",
+        ".secret.key=",
+        ".jaas.config=",
+    ];
+    markers.iter().any(|marker| value.contains(marker))
+}
+
+/// Returns whether an unknown entry of a properties file looks like a mistyped key. Otherwise it may be a piece of a
+/// secret whose previous line lacks its backslash.
+pub(super) fn is_plausible_key(key: &str, value: &str) -> bool {
+    let is_key_char = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
+    let is_lower_case = !key.chars().any(|c| c.is_ascii_uppercase());
+    let has_value = !value.trim_matches(['=', ' ']).is_empty();
+    has_value && key.chars().all(is_key_char) && (key.contains('.') || is_lower_case)
+}
+
+/// Puts the markers and base64 runs of inline PEM on lines of their own. Continuation lines in a properties file
+/// join them into one line, which Kafka accepts and PEM readers do not.
+pub(crate) fn unfold_pem(text: &str) -> String {
+    let mut lines = Vec::new();
+    for part in text.split("-----") {
+        if part.starts_with("BEGIN ") || part.starts_with("END ") {
+            lines.push(format!("-----{part}-----"));
+        } else if part.contains(':') {
+            // Headers (RFC 1421) and the explanatory text between blocks have spaces of their own.
+            lines.push(part.trim().to_owned());
+        } else {
+            lines.extend(part.split_whitespace().map(str::to_owned));
+        }
+    }
+    lines.join("\n")
+}
+
+impl Settings {
+    /// Resolves config provider placeholders and inline PEM, and warns of secrets on the command line.
+    ///
+    /// # Errors
+    /// A provider or a placeholder is invalid, or a key that messages show contains a secret.
+    pub(super) fn resolve_secrets(&mut self) -> Result<(), SettingsError> {
+        let pairs = self
+            .values
+            .iter()
+            .map(|(name, (value, _))| (&**name, &**value));
+        let providers = Providers::declared(&pairs.collect());
+        let providers = providers.map_err(|error| self.reject(&error.key, error.reason))?;
+        self.values
+            .retain(|name, _| !name.starts_with(PROVIDERS_KEY));
+        for (name, (value, source)) in self.values.clone() {
+            let base_name = BrokerSettings::base_name(&name);
+            let is_secret = BrokerSettings::is_secret(&name);
+            let is_public = base_name.is_some_and(|key| CERTIFICATE_KEYS.contains(&key));
+            let is_literal = !value.trim().is_empty() && !has_placeholder(&value);
+            if is_secret && !is_public && is_literal && matches!(source, Source::Flag(_)) {
+                self.warn(
+                    &name,
+                    "a secret on the command line is visible to all local users; set it in the configuration \
+                     file, in the environment or through a config provider",
+                );
+            }
+            let mut value = providers
+                .resolve(&value)
+                .map_err(|reason| self.reject(&name, reason))?;
+            let is_shown =
+                !is_secret && (base_name.is_some() || KEYS.iter().any(|key| key.name == name));
+            if is_shown && embeds_secret(&value) {
+                let reason = "it contains a secret: check for a stray backslash, or for PEM in place of a file name";
+                return Err(Self::bad(&name, &value, &source, reason.to_owned()));
+            }
+            if is_public || base_name == Some("ssl.keystore.key") {
+                value = unfold_pem(&value);
+            }
+            self.put(&name, value, source);
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pem_is_unfolded_with_or_without_spaces() {
+        let pem = "-----BEGIN A B-----\nYQ\n==\n-----END A B-----\n-----BEGIN C-----\nYg==\n-----END C-----";
+        assert_eq!(unfold_pem(pem), pem);
+        assert_eq!(unfold_pem(&pem.replace('\n', " ")), pem);
+        assert_eq!(unfold_pem(&pem.replace('\n', "")), pem.replace("Q\n", "Q"));
+        let with_headers = "-----BEGIN A-----\nProc-Type: 4,ENCRYPTED\n\nYQ==\n-----END A-----";
+        assert_eq!(unfold_pem(with_headers), with_headers);
+    }
+}
