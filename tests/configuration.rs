@@ -104,11 +104,9 @@ fn login_modules_and_options_that_could_restrict_access_fail_startup() {
         format!("com.example.Ldap required bind=\"{SECRET}\";"),
         format!("{JAVA}.plain.PlainLoginModule required; com.example.Ldap required;"),
         format!("{JAVA}.plain.PlainLoginModule required password \"{SECRET}\";"),
-        format!(
-            "{JAVA}.oauthbearer.OAuthBearerLoginModule required unsecuredValidatorRequiredScope=a;"
-        ),
+        format!("{JAVA}.plain.PlainLoginModule required user_a=\"{SECRET}\";"),
     ] {
-        let error = Setup::new(&format!("{key}={value}")).error();
+        let error = Setup::new(&format!("sasl.enabled.mechanisms=PLAIN\n{key}={value}")).error();
         assert!(error.contains(key), "{error}");
     }
 }

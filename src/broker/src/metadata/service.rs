@@ -13,14 +13,18 @@ use crate::messages::{ShardReply, ShardRequest};
 use crate::until::{Position, Until};
 use futures_util::future::join_all;
 use std::any::Any;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::fmt;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 use tailwater_shards::planted::{self, Planted};
 use tailwater_shards::sync::Semaphore;
-use tailwater_shards::{ShardId, random_uuid};
+use tailwater_shards::{Instant, ShardId, now, random_uuid};
 use uuid::Uuid;
+
+/// The least time between two warnings about clamped configs, which clients can trigger at will.
+const CLAMP_WARNING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What is asked of the controller: a call of it. See [`Inner::control`].
 pub(crate) struct ControllerRequest(Box<Decide>);
@@ -76,6 +80,7 @@ pub(crate) struct Publication {
 pub(crate) struct ControllerService {
     controller: Rc<RefCell<Controller>>,
     turn: Semaphore,
+    last_clamp_warning: Cell<Option<Instant>>,
 }
 
 impl ControllerService {
@@ -84,6 +89,7 @@ impl ControllerService {
         Self {
             controller: Rc::new(RefCell::new(controller)),
             turn: Semaphore::new(1),
+            last_clamp_warning: Cell::new(None),
         }
     }
 
@@ -98,7 +104,7 @@ pub(crate) async fn control(broker: Rc<Inner>, request: ControllerRequest) -> Co
     let service = broker.controller.as_ref().expect("only shard 0 is asked");
     let _turn = service.turn.acquire(1).await;
     let Decision { outcomes, changes } = request.0(&mut service.controller.borrow_mut());
-    warn_if_clamped(service.controller.borrow().state().image(), &changes);
+    warn_if_clamped(service, &changes);
     for change in &changes {
         broker.storage.append_metadata(change.encode());
     }
@@ -113,7 +119,13 @@ pub(crate) async fn control(broker: Rc<Inner>, request: ControllerRequest) -> Co
 }
 
 /// Logs one warning if the changes set a batch size limit above what storage can hold.
-fn warn_if_clamped(image: &MetadataImage, changes: &[Change]) {
+fn warn_if_clamped(service: &ControllerService, changes: &[Change]) {
+    let last_warning = service.last_clamp_warning.get();
+    if last_warning.is_some_and(|last| now() - last < CLAMP_WARNING_INTERVAL) {
+        return;
+    }
+    let controller = service.controller.borrow();
+    let image = controller.state().image();
     let settings = image.settings();
     let mut clamped = changes.iter().filter_map(|change| {
         let (topic, configs) = match change {
@@ -126,6 +138,7 @@ fn warn_if_clamped(image: &MetadataImage, changes: &[Change]) {
         Some((topic, settings.clamped(configs).next()?))
     });
     if let Some((topic, (key, value))) = clamped.next() {
+        service.last_clamp_warning.set(Some(now()));
         tracing::warn!(
             topic = topic.map(|topic| &*topic.name),
             %key,

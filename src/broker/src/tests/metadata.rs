@@ -371,3 +371,15 @@ fn a_topic_is_deleted_by_its_id_too() {
         code::UNKNOWN_TOPIC_ID
     );
 }
+
+#[test]
+fn a_shadow_keeps_a_batch_size_limit_above_the_wal_and_notes_the_clamp() {
+    let configs = [("max.message.bytes".to_owned(), i32::MAX.to_string())];
+    let (overrides, notes) =
+        Machine::bounded(8, 1).on(
+            0,
+            move |broker| async move { broker.usable_overrides(&configs) },
+        );
+    assert_eq!(overrides["max.message.bytes"], i32::MAX.to_string());
+    assert!(notes.concat().contains("clamped to"), "{notes:?}");
+}

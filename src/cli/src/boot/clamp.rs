@@ -7,6 +7,9 @@ use tailwater_broker::BrokerSettings;
 use super::listeners::items;
 use crate::settings::Settings;
 
+const PER_IP: &str = "max.connections.per.ip";
+const PER_IP_OVERRIDES: &str = "max.connections.per.ip.overrides";
+
 /// Replaces each such value in `settings`. Invalid values stay, to be rejected later.
 pub(super) fn clamp_values(settings: &mut Settings) {
     let replacements = settings.broker_pairs().filter_map(|(name, value, source)| {
@@ -20,6 +23,27 @@ pub(super) fn clamp_values(settings: &mut Settings) {
         );
         settings.put(&name, value, source);
     }
+    let text = |name| settings.value(name).map(|(value, _)| value);
+    if text(PER_IP_OVERRIDES).is_some_and(|overrides| only_raise(overrides, text(PER_IP))) {
+        settings.warn(
+            PER_IP_OVERRIDES,
+            &format!("ignored: {PER_IP} applies to every address"),
+        );
+        settings.remove(PER_IP_OVERRIDES);
+    }
+}
+
+/// Returns whether there are `HOST:LIMIT` overrides and none is below the common `limit`. A common limit of 0 does not
+/// qualify: without its overrides it admits nobody.
+fn only_raise(overrides: &str, limit: Option<&str>) -> bool {
+    let number = |text: &str| text.trim().parse::<i32>().ok();
+    let Some(limit @ 1..) = limit.map_or(Some(i32::MAX), number) else {
+        return false;
+    };
+    let mut limits = items(overrides)
+        .map(|item| number(item.rsplit_once(':')?.1))
+        .peekable();
+    limits.peek().is_some() && limits.all(|own| own >= Some(limit))
 }
 
 fn replacement(key: &str, value: &str) -> Option<String> {
@@ -72,6 +96,13 @@ fn without(list: &str, unsupported: &[&str]) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn per_ip_overrides_are_ignored_only_if_none_restricts() {
+        assert!(only_raise("a:10, ::1:200", Some("10")));
+        assert!(!only_raise("a:9,b:200", Some("10")));
+        assert!(!only_raise("a:200", None) && !only_raise("a:200", Some("0")));
+    }
 
     #[test]
     fn replacements_never_loosen_a_restriction() {

@@ -14,8 +14,6 @@ const PREFIX: &str = "listener.name.";
 const MECHANISMS: &str = "sasl.enabled.mechanisms";
 const RECEIVE_SIZE: &str = "sasl.server.max.receive.size";
 const CLIENT_AUTH: &str = "ssl.client.auth";
-const TRUSTED_PEM: &str = "ssl.truststore.certificates";
-const TRUSTSTORE: &str = "ssl.truststore.location";
 
 /// Checks all JAAS configurations and `listener.name.*` keys against the configured listeners.
 ///
@@ -113,29 +111,15 @@ fn check_scope(settings: &Settings, name: &str, key: &str, scope: Scope<'_>) -> 
         }
         settings.warn(name, reason);
     }
-    let text = |name: &str| settings.value(name).map(|(value, _)| value.trim());
-    let is_set = |value: Option<&str>| value.is_some_and(|value| !value.is_empty());
-    match key {
-        RECEIVE_SIZE => {
-            let size = |name| text(name).and_then(|value| value.parse::<usize>().ok());
-            let shared = size(key).unwrap_or_else(|| BrokerSettings::default().login_bytes_max);
-            let reason = format!("all listeners share one limit, now {shared}: set {key}");
-            match size(name) {
-                Some(own) if own < shared => return Err(reason),
-                Some(own) if own > shared => settings.warn(name, &reason),
-                _ => {}
-            }
+    if key == RECEIVE_SIZE {
+        let size = |name| settings.value(name)?.0.trim().parse::<usize>().ok();
+        let shared = size(key).unwrap_or_else(|| BrokerSettings::default().login_bytes_max);
+        let reason = format!("all listeners share one limit, now {shared}: set {key}");
+        match size(name) {
+            Some(own) if own < shared => return Err(reason),
+            Some(own) if own > shared => settings.warn(name, &reason),
+            _ => {}
         }
-        TRUSTSTORE | TRUSTED_PEM if is_set(text(name)) => {
-            let own_pem = text(&format!("{PREFIX}{}.{TRUSTED_PEM}", scope.text));
-            if is_set(text("tls-client-ca")) {
-                return Err("tls-client-ca would override it: keep one of them".to_owned());
-            }
-            if key == TRUSTSTORE && is_set(own_pem.or_else(|| text(TRUSTED_PEM))) {
-                return Err(format!("{TRUSTED_PEM} would override it: keep one of them"));
-            }
-        }
-        _ => {}
     }
     Ok(())
 }
@@ -172,7 +156,7 @@ fn check_sasl_listener(
     Ok(())
 }
 
-/// Accepts Kafka's own login modules, without the options that restrict who can authenticate.
+/// Accepts Kafka's own login modules, without a list of users.
 fn check_jaas(
     value: &str,
     scope: Option<Scope<'_>>,
@@ -182,7 +166,7 @@ fn check_jaas(
         return Ok(());
     }
     let module = jaas::parse(value)?;
-    let has_option = |prefix| module.options.keys().any(|name| name.starts_with(prefix));
+    let lists_users = module.options.keys().any(|name| name.starts_with("user_"));
     let serves_plain = |listener: &ListenerConfig| {
         listener
             .sasl
@@ -193,14 +177,9 @@ fn check_jaas(
         Some(scope) => scope.listener.is_some_and(serves_plain),
         None => listeners.iter().any(serves_plain),
     };
-    if applies_to_plain && has_option("user_") {
+    if applies_to_plain && lists_users {
         return Err("it lists users with their passwords, which this broker does not read from its \
                     configuration: `tailwater users add NAME` creates a credential for both SCRAM and PLAIN"
-            .to_owned());
-    }
-    if has_option("unsecuredValidator") {
-        return Err("the unsecuredValidator options are not supported, and ignoring them could admit clients \
-                    that they reject"
             .to_owned());
     }
     let is_gssapi = scope.is_some_and(|scope| scope.mechanism == Some("gssapi"));

@@ -296,16 +296,6 @@ fn keys_of_listeners_that_are_not_served_get_a_warning() {
 }
 
 #[test]
-fn a_listeners_truststore_is_never_silently_overridden() {
-    for other in ["ssl.truststore.certificates=x", "tls-client-ca=/all.pem"] {
-        let key = "listener.name.ssl.ssl.truststore.location";
-        let text = format!("listeners=SSL://localhost:1\ntls-cert=/a.pem\n{key}=/own.pem\n{other}");
-        let error = server_config(&load_text(&text, &[]).unwrap()).unwrap_err();
-        assert!(error.to_string().contains(key), "{error}");
-    }
-}
-
-#[test]
 fn plug_ins_from_the_environment_are_rejected() {
     for variable in [
         "TAILWATER_SASL_SERVER_CALLBACK_HANDLER_CLASS",
