@@ -13,14 +13,18 @@ use crate::messages::{ShardReply, ShardRequest};
 use crate::until::{Position, Until};
 use futures_util::future::join_all;
 use std::any::Any;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::fmt;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 use tailwater_shards::planted::{self, Planted};
 use tailwater_shards::sync::Semaphore;
-use tailwater_shards::{ShardId, aside, random_uuid};
+use tailwater_shards::{Instant, ShardId, aside, now, random_uuid};
 use uuid::Uuid;
+
+/// The least time between two warnings about clamped configs, which clients can trigger at will.
+const CLAMP_WARNING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What is asked of the controller: a call of it. See [`Inner::control`].
 pub(crate) struct ControllerRequest {
@@ -98,6 +102,7 @@ pub(crate) struct Publication {
 pub(crate) struct ControllerService {
     controller: Rc<RefCell<Controller>>,
     turn: Semaphore,
+    last_clamp_warning: Cell<Option<Instant>>,
 }
 
 impl ControllerService {
@@ -106,6 +111,7 @@ impl ControllerService {
         Self {
             controller: Rc::new(RefCell::new(controller)),
             turn: Semaphore::new(1),
+            last_clamp_warning: Cell::new(None),
         }
     }
 
@@ -137,6 +143,7 @@ pub(crate) async fn control(broker: Rc<Inner>, request: ControllerRequest) -> Co
     for entry in entries {
         broker.storage.append_metadata(entry);
     }
+    warn_if_clamped(service, &changes);
     if !changes.is_empty() {
         let position = Position::Metadata(broker.storage.metadata_end());
         if !changes.iter().any(is_answered_early) {
@@ -145,6 +152,38 @@ pub(crate) async fn control(broker: Rc<Inner>, request: ControllerRequest) -> Co
         publish(&broker, service, changes).await;
     }
     Ok(outcomes)
+}
+
+/// Logs one warning if the changes set a batch size limit above what storage can hold.
+fn warn_if_clamped(service: &ControllerService, changes: &[Change]) {
+    let last_warning = service.last_clamp_warning.get();
+    if last_warning.is_some_and(|last| now() - last < CLAMP_WARNING_INTERVAL) {
+        return;
+    }
+    let controller = service.controller.borrow();
+    let image = controller.state().image();
+    let settings = image.settings();
+    let mut clamped = changes.iter().filter_map(|change| {
+        let (topic, configs) = match change {
+            Change::CreateTopic { id, overrides, .. }
+            | Change::CreateShadow { id, overrides, .. }
+            | Change::SetTopicOverrides { id, overrides } => (image.topic_by_id(*id), overrides),
+            Change::SetBrokerValues { values, .. } => (None, values),
+            _ => return None,
+        };
+        Some((topic, settings.clamped(configs).next()?))
+    });
+    if let Some((topic, (key, value))) = clamped.next() {
+        service.last_clamp_warning.set(Some(now()));
+        tracing::warn!(
+            topic = topic.map(|topic| &*topic.name),
+            %key,
+            %value,
+            limit = settings.batch_bytes_max,
+            more_topics = clamped.count(),
+            "batch size limit clamped; raise --wal-size for larger batches"
+        );
+    }
 }
 
 /// Whether the bug of this change's kind is planted: it is answered before it is durable.

@@ -1,0 +1,128 @@
+//! Values that Kafka accepts and this broker does not, replaced by the nearest safe value with a warning.
+//!
+//! Limits that depend on memory, the WAL or open files are clamped where those are known.
+
+use tailwater_broker::BrokerSettings;
+
+use super::listeners::items;
+use crate::settings::Settings;
+
+const PER_IP: &str = "max.connections.per.ip";
+const PER_IP_OVERRIDES: &str = "max.connections.per.ip.overrides";
+
+/// Replaces each such value in `settings`. Invalid values stay, to be rejected later.
+pub(super) fn clamp_values(settings: &mut Settings) {
+    let replacements = settings.broker_pairs().filter_map(|(name, value, source)| {
+        let replacement = replacement(BrokerSettings::base_name(name)?, value.trim())?;
+        Some((name.to_owned(), replacement, source.clone()))
+    });
+    for (name, value, source) in replacements.collect::<Vec<_>>() {
+        settings.warn(
+            &name,
+            &format!("the value is not supported as written; using {value}"),
+        );
+        settings.put(&name, value, source);
+    }
+    let text = |name| settings.value(name).map(|(value, _)| value);
+    if text(PER_IP_OVERRIDES).is_some_and(|overrides| only_raise(overrides, text(PER_IP))) {
+        settings.warn(
+            PER_IP_OVERRIDES,
+            &format!("ignored: {PER_IP} applies to every address"),
+        );
+        settings.remove(PER_IP_OVERRIDES);
+    }
+}
+
+/// Returns whether there are `HOST:LIMIT` overrides and none is below the common `limit`. A common limit of 0 does not
+/// qualify: without its overrides it admits nobody.
+fn only_raise(overrides: &str, limit: Option<&str>) -> bool {
+    let number = |text: &str| text.trim().parse::<i32>().ok();
+    let Some(limit @ 1..) = limit.map_or(Some(i32::MAX), number) else {
+        return false;
+    };
+    let mut limits = items(overrides)
+        .map(|item| number(item.rsplit_once(':')?.1))
+        .peekable();
+    limits.peek().is_some() && limits.all(|own| own >= Some(limit))
+}
+
+fn replacement(key: &str, value: &str) -> Option<String> {
+    let within = |min: i64, max: i64| {
+        let number: i64 = value.parse().ok()?;
+        (!(min..=max).contains(&number)).then(|| number.clamp(min, max).to_string())
+    };
+    let is_positive = || value.parse::<i32>().is_ok_and(|number| number > 0);
+    let is = |word: &str| value.eq_ignore_ascii_case(word);
+    match key {
+        "log.retention.ms" => within(-1, i64::MAX),
+        "connections.max.reauth.ms"
+        | "group.min.session.timeout.ms"
+        | "offset.metadata.max.bytes" => within(0, i64::MAX),
+        "offsets.topic.num.partitions" | "transaction.state.log.num.partitions"
+            if is_positive() =>
+        {
+            within(1, 10_000)
+        }
+        "offsets.topic.segment.bytes" | "transaction.state.log.segment.bytes" if is_positive() => {
+            within(1 << 20, i64::MAX)
+        }
+        // Kafka reads anything but "true" as false.
+        "allow.everyone.if.no.acl.found" if !is("true") && !is("false") => Some("false".to_owned()),
+        // Clients that request two-phase commit get an error.
+        "transaction.two.phase.commit.enable" if is("true") => Some("false".to_owned()),
+        "ssl.enabled.protocols" => without(value, &["SSLv2Hello", "SSLv3", "TLSv1", "TLSv1.1"]),
+        "sasl.enabled.mechanisms" => without(value, &["GSSAPI"]),
+        "group.consumer.assignors" if value.contains('.') => {
+            let names = items(value).map(|name| {
+                match name.strip_prefix("org.apache.kafka.coordinator.group.assignor.") {
+                    Some("UniformAssignor") => "uniform",
+                    Some("RangeAssignor") => "range",
+                    _ => name,
+                }
+            });
+            Some(names.collect::<Vec<_>>().join(","))
+        }
+        _ => None,
+    }
+}
+
+/// Returns the list without its `unsupported` items, if it has some and others remain.
+fn without(list: &str, unsupported: &[&str]) -> Option<String> {
+    let (dropped, kept): (Vec<_>, Vec<_>) =
+        items(list).partition(|item| unsupported.contains(item));
+    (!dropped.is_empty() && !kept.is_empty()).then(|| kept.join(","))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn per_ip_overrides_are_ignored_only_if_none_restricts() {
+        assert!(only_raise("a:10, ::1:200", Some("10")));
+        assert!(!only_raise("a:9,b:200", Some("10")));
+        assert!(!only_raise("a:200", None) && !only_raise("a:200", Some("0")));
+    }
+
+    #[test]
+    fn replacements_never_loosen_a_restriction() {
+        let range = "org.apache.kafka.coordinator.group.assignor.RangeAssignor";
+        for (key, value, expected) in [
+            ("connections.max.reauth.ms", "-1", Some("0")),
+            ("allow.everyone.if.no.acl.found", "yes", Some("false")),
+            ("allow.everyone.if.no.acl.found", "TRUE", None),
+            ("sasl.enabled.mechanisms", "GSSAPI, PLAIN", Some("PLAIN")),
+            // An empty list would select the defaults.
+            ("sasl.enabled.mechanisms", "GSSAPI", None),
+            ("ssl.enabled.protocols", "TLSv1.1", None),
+            ("offsets.topic.num.partitions", "0", None),
+            ("group.consumer.assignors", range, Some("range")),
+        ] {
+            assert_eq!(
+                replacement(key, value).as_deref(),
+                expected,
+                "{key}={value}"
+            );
+        }
+    }
+}
