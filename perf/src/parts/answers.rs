@@ -37,8 +37,11 @@ impl<'a> Answer<'a> {
         i64::from_be_bytes(self.take(8).try_into().expect("eight bytes"))
     }
 
+    /// Reads a count or length, which must fit the remaining bytes: callers allocate by it.
     pub fn count(&mut self) -> usize {
-        usize::try_from(self.i32()).unwrap_or(0)
+        let count = usize::try_from(self.i32()).unwrap_or(0);
+        assert!(count <= self.0.len(), "count {count} exceeds the response");
+        count
     }
 
     pub fn bytes(&mut self) -> &'a [u8] {

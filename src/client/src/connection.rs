@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use kafka_protocol::messages::{ApiKey, ApiVersionsRequest, RequestHeader, ResponseHeader};
-use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Request, StrBytes};
+use kafka_protocol::messages::{ApiKey, ApiVersionsRequest, RequestHeader};
+use kafka_protocol::protocol::{Encodable, Request, StrBytes};
+use tailwater_wire::skim::response;
 
 use crate::tls::{Tls, Transport};
 use crate::{Address, Config, Error, Login, Runtime, Stream};
@@ -234,19 +235,17 @@ impl<S: Stream> Connection<S> {
     pub async fn receive<Q: Request>(&mut self) -> Result<Q::Response, Error> {
         let sent = self.sent.pop_front();
         let sent = sent.expect("an answer is waited for after its request was sent");
-        let mut frame = self.frame(sent.at_most).await?;
+        let frame = self.frame(sent.at_most).await?;
         let malformed = |why: String| Error::Malformed {
             addr: self.addr.clone(),
             why,
         };
-        let header_version = Q::Response::header_version(sent.version);
-        let header = ResponseHeader::decode(&mut frame, header_version);
-        let header = header.map_err(|error| malformed(error.to_string()))?;
-        if header.correlation_id != sent.correlation {
-            return Err(malformed("it belongs to another request".to_owned()));
+        // The only place where the client decodes a response.
+        match response::decode::<Q>(sent.version, &frame) {
+            Ok((correlation_id, response)) if correlation_id == sent.correlation => Ok(response),
+            Ok(_) => Err(malformed("it belongs to another request".to_owned())),
+            Err(error) => Err(malformed(error.to_string())),
         }
-        let answer = Q::Response::decode(&mut frame, sent.version);
-        answer.map_err(|error| malformed(error.to_string()))
     }
 
     /// Sends and waits.

@@ -22,6 +22,10 @@ const OFFSET_OUT_OF_RANGE: i16 = 1;
 const ANSWER_BYTES: i32 = 16 << 20;
 const PARTITION_BYTES: i32 = 1 << 20;
 
+/// A poll stops decoding once its records take this much memory; the next poll fetches the rest
+/// again. Compression lets a small response hold gigabytes.
+const POLL_BYTES_MAX: usize = 64 << 20;
+
 /// Where to begin when the offset that is wanted is not there.
 pub type Start = When;
 
@@ -124,6 +128,7 @@ impl<R: Runtime> Consumer<R> {
         };
         let mut all = Vec::new();
         let mut reset_to = Vec::new();
+        let mut bytes_left = POLL_BYTES_MAX;
         for (topic, answer) in answers {
             let place = (topic, answer.partition_index);
             if answer.error_code == OFFSET_OUT_OF_RANGE
@@ -134,7 +139,7 @@ impl<R: Runtime> Consumer<R> {
                 reset_to.push((place, found[0]));
                 continue;
             }
-            let fetched = self.taken(place, answer)?;
+            let fetched = self.taken(place, answer, &mut bytes_left)?;
             all.extend(fetched);
         }
         // Only now: had one failed, the records of the others would have been passed over.
@@ -173,7 +178,12 @@ impl<R: Runtime> Consumer<R> {
         Ok(times)
     }
 
-    fn taken(&mut self, place: Position, answer: PartitionData) -> Result<Option<Fetched>, Error> {
+    fn taken(
+        &mut self,
+        place: Position,
+        answer: PartitionData,
+        bytes_left: &mut usize,
+    ) -> Result<Option<Fetched>, Error> {
         let (topic, partition) = &place;
         Error::check(answer.error_code, None, || {
             let offset = self.positions.get(&place).copied().unwrap_or(-1);
@@ -189,6 +199,7 @@ impl<R: Runtime> Consumer<R> {
         let mut reading = Reading {
             records: Vec::new(),
             next_offset: *offset,
+            bytes_left: *bytes_left,
             aborted: Aborted::new(answer.aborted_transactions.unwrap_or_default()),
         };
         let bytes = answer.records.unwrap_or_default();
@@ -199,6 +210,7 @@ impl<R: Runtime> Consumer<R> {
             offset: reading.next_offset,
             error,
         })?;
+        *bytes_left = reading.bytes_left;
         if reading.next_offset == *offset {
             return Ok(None);
         }
@@ -313,6 +325,8 @@ async fn ask_whom<R: Runtime>(
 struct Reading {
     records: Vec<Record>,
     next_offset: i64,
+    /// The rest of [`POLL_BYTES_MAX`].
+    bytes_left: usize,
     aborted: Aborted,
 }
 
@@ -336,27 +350,50 @@ impl Reading {
             if header.next_offset() <= self.next_offset {
                 continue;
             }
-            self.take(batch, &header, workspace)?;
+            if !self.take(batch, &header, workspace)? {
+                break;
+            }
             self.next_offset = header.next_offset();
         }
         Ok(())
     }
 
+    /// Decodes a batch's records. Returns false if it stopped early at the poll's memory limit.
     fn take(
         &mut self,
         batch: &[u8],
         header: &BatchHeader,
         workspace: &mut Workspace,
-    ) -> Result<(), RecordError> {
+    ) -> Result<bool, RecordError> {
         let is_aborted = self.aborted.has(header);
         if header.attributes.is_control() || is_aborted {
-            return Ok(());
+            return Ok(true);
         }
-        let mut records = RecordStream::new(batch, header, &Limits::default(), workspace)?;
+        if self.bytes_left == 0 {
+            return Ok(false);
+        }
+        let limits = Limits::default();
+        let mut records = RecordStream::new(batch, header, &limits, workspace)?;
+        let mut count = 0;
         while let Some(record) = records.next()? {
-            let offset = header.base_offset + i64::from(record.offset_delta);
+            count += 1;
+            let offset = header
+                .base_offset
+                .saturating_add(i64::from(record.offset_delta));
             if offset < self.next_offset {
                 continue;
+            }
+            if self.bytes_left == 0 {
+                return Ok(false);
+            }
+            // A header takes two bytes on the wire and far more in memory.
+            let headers_bytes = record.headers.len().saturating_mul(size_of::<Header>());
+            if headers_bytes > limits.record_bytes_max {
+                return Err(RecordError::RecordTooLarge {
+                    index: count - 1,
+                    bytes: headers_bytes as u64,
+                    bytes_max: limits.record_bytes_max as u64,
+                });
             }
             let headers = record.headers.map(|header| Header {
                 key: Bytes::copy_from_slice(header.key),
@@ -364,19 +401,23 @@ impl Reading {
             });
             let timestamp = match header.attributes.timestamp_type() {
                 tailwater_record::TimestampType::CreateTime => {
-                    header.base_timestamp + record.timestamp_delta
+                    header.base_timestamp.wrapping_add(record.timestamp_delta)
                 }
                 tailwater_record::TimestampType::LogAppendTime => header.max_timestamp,
             };
-            self.records.push(Record {
+            let record = Record {
                 offset,
                 timestamp,
                 key: record.key.map(Bytes::copy_from_slice),
                 value: record.value.map(Bytes::copy_from_slice),
                 headers: headers.collect(),
-            });
+            };
+            let bytes = size_of::<Record>() + headers_bytes + record.bytes();
+            self.bytes_left = self.bytes_left.saturating_sub(bytes);
+            self.next_offset = offset.saturating_add(1);
+            self.records.push(record);
         }
-        Ok(())
+        Ok(true)
     }
 }
 

@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bytes::{Buf, Bytes};
-use kafka_protocol::messages::consumer_protocol_assignment::ConsumerProtocolAssignment;
+use bytes::Bytes;
 use kafka_protocol::messages::offset_commit_request::{
     OffsetCommitRequestPartition, OffsetCommitRequestTopic,
 };
@@ -12,7 +11,7 @@ use kafka_protocol::messages::{
     ConsumerGroupDescribeRequest, DeleteGroupsRequest, DescribeGroupsRequest, GroupId,
     ListGroupsRequest, OffsetCommitRequest, OffsetFetchRequest,
 };
-use kafka_protocol::protocol::Decodable;
+use tailwater_wire::skim::response::decode_assignment;
 
 use crate::client::{text, topic_name};
 use crate::{Client, Error, Runtime, When};
@@ -84,26 +83,17 @@ impl Lag {
     /// Offsets between both, and about so many records.
     #[must_use]
     pub fn offsets(self) -> i64 {
-        (self.end - self.committed).max(0)
+        self.end.saturating_sub(self.committed).max(0)
     }
 }
 
 /// The partitions of an assignment, as members of the classic protocol have it.
 pub(crate) fn assigned(bytes: &Bytes) -> Vec<(Arc<str>, i32)> {
-    let assignment: ConsumerProtocolAssignment = unversioned(bytes);
+    let assignment = decode_assignment(bytes).unwrap_or_default();
     let topics = assignment.assigned_partitions.into_iter();
     topics
         .flat_map(|topic| partitions_of(&topic.topic, topic.partitions))
         .collect()
-}
-
-/// What members tell each other, which has its version before it; empty if it cannot be read.
-pub(crate) fn unversioned<M: Decodable + Default>(bytes: &Bytes) -> M {
-    let mut bytes = bytes.clone();
-    let Ok(version) = bytes.try_get_i16() else {
-        return M::default();
-    };
-    M::decode(&mut bytes, version.clamp(0, 3)).unwrap_or_default()
 }
 
 fn partitions_of(topic: &str, indexes: Vec<i32>) -> Vec<(Arc<str>, i32)> {

@@ -77,7 +77,9 @@ impl<S: Stream> Connection<S> {
             } => {
                 let mut exchange = ClientExchange::new(*mechanism, user, &password.0, *by_token);
                 let (challenge, _) = self.say(exchange.first().into_bytes()).await?;
-                let proof = exchange.prove(&challenge).map_err(|why| self.odd(why))?;
+                let prove = move || (exchange.prove(&challenge), exchange);
+                let (proof, exchange) = S::offload(prove).await;
+                let proof = proof.map_err(|why| self.odd(why))?;
                 let (last, lifetime) = self.say(proof.into_bytes()).await?;
                 // It has to know of the password, too.
                 exchange.finish(&last).map_err(|why| self.odd(why))?;

@@ -21,10 +21,11 @@ use kafka_protocol::messages::{
     GroupId, HeartbeatRequest, JoinGroupRequest, LeaveGroupRequest, SyncGroupRequest,
 };
 use kafka_protocol::protocol::{Encodable, StrBytes};
+use tailwater_wire::skim::response::decode_subscription;
 
 use crate::client::{text, topic_name};
 use crate::consumer::{Consumer, Fetched, Start};
-use crate::groups::{Committed, assigned, unversioned};
+use crate::groups::{Committed, assigned};
 use crate::{Client, Error, Runtime};
 
 /// After so long without a word a member is taken for gone.
@@ -321,7 +322,7 @@ impl<R: Runtime> Member<R> {
     ) -> Result<Vec<SyncGroupRequestAssignment>, Error> {
         let mut wanted: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
         for member in members {
-            let subscription: ConsumerProtocolSubscription = unversioned(&member.metadata);
+            let subscription = decode_subscription(&member.metadata).unwrap_or_default();
             for topic in subscription.topics {
                 let of_topic = wanted.entry(topic.to_string()).or_default();
                 of_topic.insert(&member.member_id);

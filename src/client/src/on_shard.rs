@@ -5,7 +5,7 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tailwater_shards::{Instant, now, resolve, sleep, timeout};
+use tailwater_shards::{Instant, aside, now, resolve, sleep, timeout};
 
 use crate::{Address, Runtime, Stream};
 
@@ -51,5 +51,9 @@ impl Stream for tailwater_shards::Stream {
 
     async fn receive(&mut self, into: &mut [u8], at_most: Duration) -> io::Result<usize> {
         within(at_most, self.read(into)).await
+    }
+
+    async fn offload<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+        aside(work).await
     }
 }

@@ -165,6 +165,9 @@ impl<R: Runtime> Producer<R> {
     ) -> Result<i32, Error> {
         let known = self.client.topic_to_write(topic).await?;
         let partitions = i32::try_from(known.partitions.len()).unwrap_or(i32::MAX);
+        if partitions == 0 {
+            return Err(self.client.left_out(&format!("the partitions of {topic}")));
+        }
         if let Some(partition) = partition {
             return match (0..partitions).contains(&partition) {
                 true => Ok(partition),

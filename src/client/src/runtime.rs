@@ -37,4 +37,12 @@ pub trait Stream {
         into: &mut [u8],
         at_most: Duration,
     ) -> impl Future<Output = io::Result<usize>>;
+
+    /// Runs CPU-heavy work whose cost the peer chooses, such as SCRAM's key derivation. A runtime that
+    /// shares its thread with other tasks runs it elsewhere.
+    fn offload<T: Send + 'static>(
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> impl Future<Output = T> {
+        async { work() }
+    }
 }

@@ -18,7 +18,7 @@ pub(crate) fn body_of(api: ApiKey, version: i16, numbers: &mut Numbers) -> Vec<u
 
 /// A plain body of `shape`: small counts, ASCII strings, and numbers of zeros and ones, so that a
 /// boolean is encoded as it was read.
-fn body(shape: &Shape, numbers: &mut Numbers) -> Vec<u8> {
+pub(super) fn body(shape: &Shape, numbers: &mut Numbers) -> Vec<u8> {
     let mut out = BytesMut::new();
     put(shape, numbers, &mut out);
     out.to_vec()

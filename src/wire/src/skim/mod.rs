@@ -15,6 +15,7 @@
 //! Nesting is bounded by the shapes, none of which is recursive.
 
 mod parse;
+pub mod response;
 mod rewrite;
 mod shape;
 mod walk;

@@ -21,9 +21,17 @@ pub(super) struct ParseError {
     pub(super) what: &'static str,
 }
 
+/// A lookup of the size in memory of an array's structure, by API and field path.
+type ElementBytes = fn(ApiKey, &str) -> Option<usize>;
+
 impl Table {
     /// The table that `text` describes.
     pub(super) fn parse(text: &str) -> Result<Table, ParseError> {
+        Table::parse_with(text, element_bytes)
+    }
+
+    /// Parses `text`, taking the sizes of its arrays' structures from `element_bytes`.
+    pub(super) fn parse_with(text: &str, element_bytes: ElementBytes) -> Result<Table, ParseError> {
         let mut table = Table::default();
         let mut api = None;
         for (index, line) in text.lines().enumerate() {
@@ -41,6 +49,7 @@ impl Table {
                     versions(line).ok_or_else(|| error(line, "FIRST-LAST is missing"))?;
                 let mut parser = Parser {
                     api,
+                    element_bytes,
                     rest: shape,
                     path: Vec::new(),
                 };
@@ -70,6 +79,7 @@ fn versions(line: &str) -> Option<(std::ops::RangeInclusive<i16>, &str)> {
 
 struct Parser<'a> {
     api: ApiKey,
+    element_bytes: ElementBytes,
     rest: &'a str,
     /// The names of the arrays that we are in.
     path: Vec<&'a str>,
@@ -151,7 +161,7 @@ impl<'a> Parser<'a> {
         let element_bytes = match &element {
             Shape::Fixed(bytes) => *bytes,
             Shape::Str { .. } => size_of::<StrBytes>(),
-            Shape::Struct(_) => element_bytes(self.api, &self.path.join("."))
+            Shape::Struct(_) => (self.element_bytes)(self.api, &self.path.join("."))
                 .ok_or("an array whose structure's size is not known")?,
             Shape::Bytes { .. } | Shape::Array(_) => return Err("an array of such elements"),
         };

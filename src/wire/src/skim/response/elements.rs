@@ -1,0 +1,107 @@
+//! The size in memory of the array elements in `responses.txt`.
+
+use kafka_protocol::messages;
+
+use crate::api::ApiKey;
+
+macro_rules! elements {
+    ($($api:ident $path:literal => $module:ident::$element:ident;)*) => {
+        /// Returns the size of kafka-protocol's element type for the array with this field path.
+        pub(super) fn element_bytes(api: ApiKey, path: &str) -> Option<usize> {
+            match (api, path) {
+                $((ApiKey::$api, $path) => Some(size_of::<messages::$module::$element>()),)*
+                _ => None,
+            }
+        }
+    };
+}
+
+elements! {
+    Produce "responses" => produce_response::TopicProduceResponse;
+    Produce "responses.partition_responses" => produce_response::PartitionProduceResponse;
+    Produce "responses.partition_responses.record_errors" => produce_response::BatchIndexAndErrorMessage;
+    Produce "node_endpoints" => produce_response::NodeEndpoint;
+    Fetch "responses" => fetch_response::FetchableTopicResponse;
+    Fetch "responses.partitions" => fetch_response::PartitionData;
+    Fetch "responses.partitions.aborted_transactions" => fetch_response::AbortedTransaction;
+    Fetch "node_endpoints" => fetch_response::NodeEndpoint;
+    ListOffsets "topics" => list_offsets_response::ListOffsetsTopicResponse;
+    ListOffsets "topics.partitions" => list_offsets_response::ListOffsetsPartitionResponse;
+    Metadata "brokers" => metadata_response::MetadataResponseBroker;
+    Metadata "topics" => metadata_response::MetadataResponseTopic;
+    Metadata "topics.partitions" => metadata_response::MetadataResponsePartition;
+    OffsetCommit "topics" => offset_commit_response::OffsetCommitResponseTopic;
+    OffsetCommit "topics.partitions" => offset_commit_response::OffsetCommitResponsePartition;
+    OffsetFetch "topics" => offset_fetch_response::OffsetFetchResponseTopic;
+    OffsetFetch "topics.partitions" => offset_fetch_response::OffsetFetchResponsePartition;
+    OffsetFetch "groups" => offset_fetch_response::OffsetFetchResponseGroup;
+    OffsetFetch "groups.topics" => offset_fetch_response::OffsetFetchResponseTopics;
+    OffsetFetch "groups.topics.partitions" => offset_fetch_response::OffsetFetchResponsePartitions;
+    FindCoordinator "coordinators" => find_coordinator_response::Coordinator;
+    JoinGroup "members" => join_group_response::JoinGroupResponseMember;
+    LeaveGroup "members" => leave_group_response::MemberResponse;
+    DescribeGroups "groups" => describe_groups_response::DescribedGroup;
+    DescribeGroups "groups.members" => describe_groups_response::DescribedGroupMember;
+    ListGroups "groups" => list_groups_response::ListedGroup;
+    ApiVersions "api_keys" => api_versions_response::ApiVersion;
+    ApiVersions "supported_features" => api_versions_response::SupportedFeatureKey;
+    ApiVersions "finalized_features" => api_versions_response::FinalizedFeatureKey;
+    CreateTopics "topics" => create_topics_response::CreatableTopicResult;
+    CreateTopics "topics.configs" => create_topics_response::CreatableTopicConfigs;
+    DeleteTopics "responses" => delete_topics_response::DeletableTopicResult;
+    DeleteRecords "topics" => delete_records_response::DeleteRecordsTopicResult;
+    DeleteRecords "topics.partitions" => delete_records_response::DeleteRecordsPartitionResult;
+    OffsetForLeaderEpoch "topics" => offset_for_leader_epoch_response::OffsetForLeaderTopicResult;
+    OffsetForLeaderEpoch "topics.partitions" => offset_for_leader_epoch_response::EpochEndOffset;
+    AddPartitionsToTxn "results_by_topic_v3_and_below" => add_partitions_to_txn_response::AddPartitionsToTxnTopicResult;
+    AddPartitionsToTxn "results_by_topic_v3_and_below.results_by_partition" => add_partitions_to_txn_response::AddPartitionsToTxnPartitionResult;
+    AddPartitionsToTxn "results_by_transaction" => add_partitions_to_txn_response::AddPartitionsToTxnResult;
+    AddPartitionsToTxn "results_by_transaction.topic_results" => add_partitions_to_txn_response::AddPartitionsToTxnTopicResult;
+    AddPartitionsToTxn "results_by_transaction.topic_results.results_by_partition" => add_partitions_to_txn_response::AddPartitionsToTxnPartitionResult;
+    WriteTxnMarkers "markers" => write_txn_markers_response::WritableTxnMarkerResult;
+    WriteTxnMarkers "markers.topics" => write_txn_markers_response::WritableTxnMarkerTopicResult;
+    WriteTxnMarkers "markers.topics.partitions" => write_txn_markers_response::WritableTxnMarkerPartitionResult;
+    TxnOffsetCommit "topics" => txn_offset_commit_response::TxnOffsetCommitResponseTopic;
+    TxnOffsetCommit "topics.partitions" => txn_offset_commit_response::TxnOffsetCommitResponsePartition;
+    DescribeAcls "resources" => describe_acls_response::DescribeAclsResource;
+    DescribeAcls "resources.acls" => describe_acls_response::AclDescription;
+    CreateAcls "results" => create_acls_response::AclCreationResult;
+    DeleteAcls "filter_results" => delete_acls_response::DeleteAclsFilterResult;
+    DeleteAcls "filter_results.matching_acls" => delete_acls_response::DeleteAclsMatchingAcl;
+    DescribeConfigs "results" => describe_configs_response::DescribeConfigsResult;
+    DescribeConfigs "results.configs" => describe_configs_response::DescribeConfigsResourceResult;
+    DescribeConfigs "results.configs.synonyms" => describe_configs_response::DescribeConfigsSynonym;
+    AlterConfigs "responses" => alter_configs_response::AlterConfigsResourceResponse;
+    DescribeLogDirs "results" => describe_log_dirs_response::DescribeLogDirsResult;
+    DescribeLogDirs "results.topics" => describe_log_dirs_response::DescribeLogDirsTopic;
+    DescribeLogDirs "results.topics.partitions" => describe_log_dirs_response::DescribeLogDirsPartition;
+    CreatePartitions "results" => create_partitions_response::CreatePartitionsTopicResult;
+    DescribeDelegationToken "tokens" => describe_delegation_token_response::DescribedDelegationToken;
+    DescribeDelegationToken "tokens.renewers" => describe_delegation_token_response::DescribedDelegationTokenRenewer;
+    DeleteGroups "results" => delete_groups_response::DeletableGroupResult;
+    IncrementalAlterConfigs "responses" => incremental_alter_configs_response::AlterConfigsResourceResponse;
+    OffsetDelete "topics" => offset_delete_response::OffsetDeleteResponseTopic;
+    OffsetDelete "topics.partitions" => offset_delete_response::OffsetDeleteResponsePartition;
+    DescribeClientQuotas "entries" => describe_client_quotas_response::EntryData;
+    DescribeClientQuotas "entries.entity" => describe_client_quotas_response::EntityData;
+    DescribeClientQuotas "entries.values" => describe_client_quotas_response::ValueData;
+    AlterClientQuotas "entries" => alter_client_quotas_response::EntryData;
+    AlterClientQuotas "entries.entity" => alter_client_quotas_response::EntityData;
+    DescribeUserScramCredentials "results" => describe_user_scram_credentials_response::DescribeUserScramCredentialsResult;
+    DescribeUserScramCredentials "results.credential_infos" => describe_user_scram_credentials_response::CredentialInfo;
+    AlterUserScramCredentials "results" => alter_user_scram_credentials_response::AlterUserScramCredentialsResult;
+    DescribeCluster "brokers" => describe_cluster_response::DescribeClusterBroker;
+    DescribeProducers "topics" => describe_producers_response::TopicResponse;
+    DescribeProducers "topics.partitions" => describe_producers_response::PartitionResponse;
+    DescribeProducers "topics.partitions.active_producers" => describe_producers_response::ProducerState;
+    DescribeTransactions "transaction_states" => describe_transactions_response::TransactionState;
+    DescribeTransactions "transaction_states.topics" => describe_transactions_response::TopicData;
+    ListTransactions "transaction_states" => list_transactions_response::TransactionState;
+    ConsumerGroupHeartbeat "assignment.topic_partitions" => consumer_group_heartbeat_response::TopicPartitions;
+    ConsumerGroupDescribe "groups" => consumer_group_describe_response::DescribedGroup;
+    ConsumerGroupDescribe "groups.members" => consumer_group_describe_response::Member;
+    ConsumerGroupDescribe "groups.members.assignment.topic_partitions" => consumer_group_describe_response::TopicPartitions;
+    ConsumerGroupDescribe "groups.members.target_assignment.topic_partitions" => consumer_group_describe_response::TopicPartitions;
+    DescribeTopicPartitions "topics" => describe_topic_partitions_response::DescribeTopicPartitionsResponseTopic;
+    DescribeTopicPartitions "topics.partitions" => describe_topic_partitions_response::DescribeTopicPartitionsResponsePartition;
+}
