@@ -12,7 +12,7 @@ use crate::classic::{self, ClassicGroup};
 use crate::error::GroupError;
 use crate::group::Group;
 use crate::memory::group_bytes;
-use crate::offsets::{Offsets, Pending, Spot, not_found, offset_tombstone};
+use crate::offsets::{DeletionScan, Offsets, Pending, Spot, not_found, offset_tombstone};
 use crate::parts::{Bookmark, SnapshotCursor};
 use crate::records::{GroupValue, Key, OffsetValue};
 use crate::reply::{Description, Listed, Reply};
@@ -44,7 +44,7 @@ pub(crate) struct Groups {
     /// Where the look for expired offsets goes on, if it has begun.
     pub(crate) expiring: Option<Spot>,
     /// Where the removal of offsets of deleted topics goes on, if it has begun.
-    pub(crate) removing: Option<Spot>,
+    pub(crate) removing: Option<DeletionScan>,
     /// The last of those whose sessions have begun, in the order of their ids.
     begun: Option<Arc<str>>,
     /// What the groups take, about.

@@ -32,6 +32,8 @@ type Partition = (Arc<str>, i32);
 /// How far a partition is copied.
 #[derive(Debug, Clone, Copy)]
 struct Copied {
+    /// The id of the local topic, which may be deleted and re-created during a pass.
+    topic: Uuid,
     end: i64,
     is_promoted: bool,
 }
@@ -182,7 +184,12 @@ impl Offsets {
                 };
             for (index, end) in (0..).zip(ends) {
                 let Some(end) = end else { continue };
-                all.insert((topic.name.clone(), index), Copied { end, is_promoted });
+                let copied = Copied {
+                    topic: topic.id,
+                    end,
+                    is_promoted,
+                };
+                all.insert((topic.name.clone(), index), copied);
             }
         }
         all
@@ -242,7 +249,7 @@ impl Offsets {
                 // A client waits for the epoch that it finds with its offset.
                 let has_epoch = seen.there <= end && self.knows(&partition, commit.leader_epoch);
                 due.push(OffsetToCommit {
-                    topic: TopicRef::Name(Arc::clone(&partition.0)),
+                    topic: TopicRef::Id(copied.topic),
                     partition: partition.1,
                     offset: seen.clamped,
                     leader_epoch: if has_epoch { commit.leader_epoch } else { -1 },
@@ -338,7 +345,8 @@ impl Offsets {
         let Reply::Committed(outcomes) = self.ask(group, Request::Commit(commit)).await? else {
             unreachable!("the reply belongs to the request")
         };
-        outcomes.into_iter().collect()
+        let deleted = Err(GroupError::UnknownTopicId);
+        outcomes.into_iter().filter(|it| *it != deleted).collect()
     }
 }
 
@@ -347,10 +355,12 @@ mod tests {
     use super::*;
 
     const FOLLOWS: Copied = Copied {
+        topic: Uuid::nil(),
         end: 10,
         is_promoted: false,
     };
     const PROMOTED: Copied = Copied {
+        topic: Uuid::nil(),
         end: 10,
         is_promoted: true,
     };

@@ -2,6 +2,7 @@
 
 A case has a transactional id of its own, which is brought to a state before the request and described after it.
 """
+import cases
 import groups
 from batches import batch
 from case import Case as bad
@@ -339,12 +340,34 @@ def fetch_offsets(stable, topics=(("d-log", (0,)), ("d-two", (0,)))):
     return lambda v, p: groups.fetch_request(p.ctx, GROUP.format(p.name), topics, stable=stable)
 
 
+RECREATED = "d-txn-recreated"
+
+
+def recreating(ends):
+    """A group whose only offset is pending in a transaction while its topic is deleted and created again."""
+
+    def value(ctx, name, new):
+        cases.made(ctx, RECREATED, 1)
+        producer = with_group(begun)(ctx, name, new)
+        answer = ctx.call(28, 5 if new else 3, commit_request(producer.identity(), GROUP.format(name), [(RECREATED, 0)]))
+        assert answer["topics"][0]["partitions"][0]["error_code"] == 0, answer
+        cases.gone(ctx, RECREATED)
+        cases.made(ctx, RECREATED, 1)
+        return producer if ends is None else producer.end(ends)
+
+    return value
+
+
 FETCH_OFFSETS = [
     Api(f"fetch by {kind}", new_from).case(f"{name}, {how}, {kind} client", committing(ends), fetch_offsets(stable), good)
     for kind, new_from in (("an old", 99), ("a new", 0))
     for name, ends in (("an open one", None), ("a committed one", True), ("an aborted one", False))
     for how, stable in (("stable", True), ("any", False))
 ] + [Api("fetch all").case("all of an open one, stable", committing(None), fetch_offsets(True, None), good, versions=(2, 99))]
+FETCH_OFFSETS += [
+    Api("fetch recreated").case(f"{name}, topic re-created", recreating(ends), fetch_offsets(True, [(RECREATED, (0,))]), good, versions=(9, 9))
+    for name, ends in (("an open one", None), ("a committed one", True))
+]
 
 
 def mark(commits=True, epoch=0, coordinator=0, version=2, partitions=(0,), topic=None, other=None):

@@ -1,6 +1,7 @@
 //! Brokers on simulated machines: one property a test, over two shards or more.
 
 mod compacting;
+mod deleted_topics;
 mod fetching;
 mod group_batches;
 mod group_memory;

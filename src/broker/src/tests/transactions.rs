@@ -441,7 +441,7 @@ fn an_acknowledged_record_of_a_transaction_outlives_a_power_cut_whatever_write_c
 }
 
 /// The offset of group `g`, for who minds open transactions.
-fn group_offset(machine: &mut Machine) -> Result<i64, GroupError> {
+pub(super) fn group_offset(machine: &mut Machine) -> Result<i64, GroupError> {
     machine.on(1, |broker| async move {
         let Request::Fetch(mut wanted) = fetch("g") else {
             unreachable!()
@@ -456,7 +456,7 @@ fn group_offset(machine: &mut Machine) -> Result<i64, GroupError> {
     })
 }
 
-fn commit_offset(
+pub(super) fn commit_offset(
     machine: &mut Machine,
     producer: &Producer,
     offset: i64,

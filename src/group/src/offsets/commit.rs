@@ -105,7 +105,6 @@ impl Groups {
         step.record(key(&commit.group, topic, offset.partition).record(value.encode()));
         self.ensure(&commit.group);
         let (group, partition) = (&commit.group, offset.partition);
-        let value = value.into_recorded();
         if let Some(transaction) = commit.transaction {
             let producer_id = transaction.producer_id;
             step.outcome.transaction = Some((producer_id, transaction.epoch));
@@ -145,6 +144,18 @@ impl Groups {
         taken.map_err(|full| GroupError::from(full).of_commit())
     }
 
+    /// Returns whether a partition has a committed offset, or a pending one in an open transaction.
+    fn has_offset(
+        &self,
+        step: &Step<'_>,
+        group: &Arc<str>,
+        topic: &Arc<str>,
+        partition: i32,
+    ) -> bool {
+        self.offsets.find(group, topic, partition).is_some()
+            || self.pending.has(step.topics, group, topic, partition)
+    }
+
     /// Handles a deletion of offsets: of each partition by itself.
     pub(crate) fn delete_offsets(
         &mut self,
@@ -160,10 +171,7 @@ impl Groups {
         for (topic, partitions) in &delete.topics {
             let subscribed = group.is_subscribed(topic);
             for partition in partitions {
-                let here = self
-                    .offsets
-                    .find(&delete.group, topic, *partition)
-                    .is_some();
+                let here = self.has_offset(step, &delete.group, topic, *partition);
                 let named = TopicRef::Name(topic.clone());
                 results.push(
                     if resolve(step.topics, &named, *partition).is_err() && !here {
@@ -180,7 +188,7 @@ impl Groups {
             }
         }
         for (topic, partition) in gone {
-            if self.offsets.find(&delete.group, topic, partition).is_some() {
+            if self.has_offset(step, &delete.group, topic, partition) {
                 step.record(key(&delete.group, topic, partition).tombstone());
                 self.offsets.remove(&delete.group, topic, partition);
                 self.pending.remove(&delete.group, topic, partition);

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tailwater_coordinator::{Record, Topics};
 
+use super::pending::Of;
 use super::{Offsets, key};
 use crate::group::Group;
 use crate::groups::Groups;
@@ -28,6 +29,18 @@ const PUT_OFF_MS: i32 = 1_000;
 pub(crate) struct Spot {
     group: Arc<str>,
     topic: Option<Arc<str>>,
+}
+
+/// The position of the scan that removes offsets of deleted topics.
+///
+/// Pending offsets are scanned first: one that its transaction commits during the scan is then
+/// still found among the committed offsets.
+#[derive(Debug)]
+pub(crate) enum DeletionScan {
+    /// Among the pending offsets, after this partition.
+    Pending(Option<Of>),
+    /// Among the committed offsets.
+    Committed(Spot),
 }
 
 /// What a step of a walk may still do.
@@ -145,7 +158,7 @@ impl Groups {
                 continue;
             };
             let records = &mut step.outcome.records;
-            let pending = &self.pending;
+            let (pending, topics) = (&self.pending, step.topics);
             let is_done = self.offsets.remove_where(
                 &mut spot,
                 &mut left,
@@ -153,7 +166,7 @@ impl Groups {
                 |topic, partition, value| {
                     is_expired(group, value, now_ms, retention_ms)
                         && !group.is_subscribed(topic)
-                        && !pending.has(&id, topic, partition)
+                        && !pending.has(topics, &id, topic, partition)
                 },
             );
             if !is_done {
@@ -185,30 +198,68 @@ impl Groups {
             self.deleted_timer = Some(step.timers.set(at, Timer::DeletedTopics));
             return;
         }
-        let topics = step.topics;
         let mut left = Left::all();
-        let mut next = self.removing.take().or_else(|| self.next_spot(None));
-        while let Some(mut spot) = next.take() {
+        let mut next = self.removing.take().or(Some(DeletionScan::Pending(None)));
+        while let Some(position) = next.take() {
             if left.is_nothing() {
-                self.removing = Some(spot);
+                self.removing = Some(position);
                 let timer = step.timers.set(step.moment.now, Timer::DeletedTopics);
                 self.deleted_timer = Some(timer);
                 return;
             }
             left.looks -= 1;
-            let records = &mut step.outcome.records;
-            let is_done =
-                self.offsets
-                    .remove_where(&mut spot, &mut left, records, |topic, _, value| {
-                        is_of_another(topics, topic, value)
-                    });
-            if !is_done {
-                next = Some(spot);
-                continue;
-            }
-            self.forget_if_nothing(step, &spot.group);
-            next = self.next_spot(Some(&spot.group));
+            next = match position {
+                DeletionScan::Pending(after) => self.scan_pending(step, after.as_ref(), &mut left),
+                DeletionScan::Committed(spot) => self.scan_committed(step, spot, &mut left),
+            };
         }
+    }
+
+    /// Removes the next partition's pending offsets if their topic was deleted.
+    ///
+    /// A tombstone removes all offsets of its partition on replay, committed or pending. None is
+    /// written if one of them belongs to a re-created topic; that later offset takes precedence.
+    fn scan_pending(
+        &mut self,
+        step: &mut Step<'_>,
+        after: Option<&Of>,
+        left: &mut Left,
+    ) -> Option<DeletionScan> {
+        let Some(of) = self.pending.next_partition(after).cloned() else {
+            return self.next_spot(None).map(DeletionScan::Committed);
+        };
+        let (group, topic, partition) = (&of.0, &of.1, of.2);
+        let committed = self.offsets.find(group, topic, partition);
+        if committed.is_none_or(|value| is_of_another(step.topics, topic, value))
+            && !self.pending.has(step.topics, group, topic, partition)
+        {
+            left.removals -= 1;
+            step.record(key(group, topic, partition).tombstone());
+            self.offsets.remove(group, topic, partition);
+            self.pending.remove(group, topic, partition);
+            self.forget_if_nothing(step, group);
+        }
+        Some(DeletionScan::Pending(Some(of)))
+    }
+
+    /// Removes a group's committed offsets of deleted topics, except where the tombstone would also
+    /// remove a pending offset of a re-created topic (see [`Groups::scan_pending`]).
+    fn scan_committed(
+        &mut self,
+        step: &mut Step<'_>,
+        mut spot: Spot,
+        left: &mut Left,
+    ) -> Option<DeletionScan> {
+        let (pending, topics, group) = (&self.pending, step.topics, spot.group.clone());
+        let is_gone = |topic: &Arc<str>, partition, value: &OffsetValue| {
+            is_of_another(topics, topic, value) && !pending.has(topics, &group, topic, partition)
+        };
+        let records = &mut step.outcome.records;
+        if !self.offsets.remove_where(&mut spot, left, records, is_gone) {
+            return Some(DeletionScan::Committed(spot));
+        }
+        self.forget_if_nothing(step, &group);
+        self.next_spot(Some(&group)).map(DeletionScan::Committed)
     }
 }
 

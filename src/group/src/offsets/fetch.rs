@@ -1,4 +1,7 @@
 //! OffsetFetch.
+//!
+//! Offsets of deleted topics are removed in the background, so each offset's topic id is checked
+//! before it is returned.
 
 use std::sync::Arc;
 
@@ -54,8 +57,10 @@ impl Groups {
                 let topics = self.offsets.of(&fetch.group).into_iter().flatten();
                 topics
                     .map(|(topic, partitions)| {
-                        let mut shown = all(partitions, |value| self.shows(step, topic, value));
-                        self.hide_unstable(fetch, topic, &mut shown);
+                        let mut shown = all(partitions, |value| {
+                            !is_of_another(step.topics, topic, value)
+                        });
+                        self.hide_unstable(step, fetch, topic, &mut shown);
                         (TopicRef::Name(topic.clone()), shown)
                     })
                     .filter(|(_, shown)| !shown.is_empty())
@@ -75,20 +80,24 @@ impl Groups {
     }
 
     /// Instead of an offset that a transaction may still change, tells that: to who asks for stable ones.
-    fn hide_unstable(&self, fetch: &FetchOffsets, topic: &Arc<str>, found: &mut [FetchedOffset]) {
+    fn hide_unstable(
+        &self,
+        step: &Step<'_>,
+        fetch: &FetchOffsets,
+        topic: &Arc<str>,
+        found: &mut [FetchedOffset],
+    ) {
         if !fetch.require_stable {
             return;
         }
         for offset in found {
-            if self.pending.has(&fetch.group, topic, offset.partition) {
+            if self
+                .pending
+                .has(step.topics, &fetch.group, topic, offset.partition)
+            {
                 *offset = nothing(offset.partition, Some(GroupError::UnstableOffsetCommit));
             }
         }
-    }
-
-    /// Whether an offset is one of the topic of today. Those of deleted topics go step by step.
-    fn shows(&self, step: &Step<'_>, topic: &str, value: &OffsetValue) -> bool {
-        self.deleted_timer.is_none() || !is_of_another(step.topics, topic, value)
     }
 
     fn fetch_topic(
@@ -105,7 +114,7 @@ impl Groups {
         let error = name.is_none().then_some(GroupError::UnknownTopicId);
         let found = |partition: &i32| {
             let value = self.offsets.find(&fetch.group, name?, *partition)?;
-            self.shows(step, name?, value).then_some(value)
+            (!is_of_another(step.topics, name?, value)).then_some(value)
         };
         let partitions = partitions.iter();
         let mut found: Vec<FetchedOffset> = partitions
@@ -115,7 +124,7 @@ impl Groups {
             })
             .collect();
         if let Some(name) = name {
-            self.hide_unstable(fetch, &Arc::from(name), &mut found);
+            self.hide_unstable(step, fetch, &Arc::from(name), &mut found);
         }
         found
     }

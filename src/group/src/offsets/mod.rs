@@ -10,7 +10,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 pub(crate) use commit::not_found;
-pub(crate) use expire::Spot;
+pub(crate) use expire::{DeletionScan, Spot};
 pub(crate) use pending::Pending;
 
 use tailwater_coordinator::Record;

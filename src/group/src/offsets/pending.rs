@@ -8,11 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
+use tailwater_coordinator::Topics;
+
+use super::expire::is_of_another;
 use super::{bytes_of, topic_bytes};
 use crate::records::OffsetValue;
 
 /// A partition of a group's topic.
-type Of = (Arc<str>, Arc<str>, i32);
+pub(crate) type Of = (Arc<str>, Arc<str>, i32);
 
 #[derive(Debug, PartialEq)]
 struct Waiting {
@@ -44,10 +47,29 @@ impl Pending {
         self.bytes
     }
 
-    /// Whether a transaction may still change a partition's offset.
-    pub(crate) fn has(&self, group: &Arc<str>, topic: &Arc<str>, partition: i32) -> bool {
+    /// Returns whether an open transaction may still change a partition's offset. Offsets of a
+    /// deleted topic of the same name do not count.
+    pub(crate) fn has(
+        &self,
+        topics: &dyn Topics,
+        group: &Arc<str>,
+        topic: &Arc<str>,
+        partition: i32,
+    ) -> bool {
+        if self.by_partition.is_empty() {
+            return false;
+        }
         let of = (group.clone(), topic.clone(), partition);
-        !self.by_partition.is_empty() && self.by_partition.contains_key(&of)
+        let all = self.by_partition.get(&of).into_iter();
+        all.flat_map(BTreeMap::values)
+            .any(|waiting| !is_of_another(topics, topic, &waiting.value))
+    }
+
+    /// Returns the next partition with pending offsets, in key order.
+    pub(super) fn next_partition(&self, after: Option<&Of>) -> Option<&Of> {
+        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let mut rest = self.by_partition.range::<Of, _>((from, Bound::Unbounded));
+        rest.next().map(|(of, _)| of)
     }
 
     /// Whether a transaction may still change an offset of a group.

@@ -477,3 +477,5 @@ fn what_nobody_asked_for_waits_until_something_can_be_written() {
     rig.pass(1_000);
     assert_eq!(rig.live(), 0);
 }
+
+mod deleted_topics;

@@ -6,7 +6,10 @@ use bytes::Bytes;
 use tailwater_coordinator::{Reader, Writer};
 use uuid::Uuid;
 
-use super::{RecordError, first_tag, version};
+use super::{RecordError, version};
+
+/// The tagged field of a version 4 offset that holds `expire_ms`. Not one of Kafka's, which skips it.
+const EXPIRE_MS_TAG: u32 = 10_000;
 
 /// A committed offset (keys 0 and 1).
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,14 +37,21 @@ impl OffsetValue {
             reader.string()?
         };
         let commit_ms = reader.i64()?;
-        let expire_ms = match version {
+        let mut expire_ms = match version {
             1 => Some(reader.i64()?).filter(|at| *at != -1),
             _ => None,
         };
-        let topic = match version {
-            4.. => first_tag(&mut reader, Reader::uuid)?.unwrap_or_default(),
-            _ => Uuid::nil(),
-        };
+        let mut topic = Uuid::nil();
+        if version >= 4 {
+            reader.tags(|tag, field| {
+                match tag {
+                    0 => topic = field.uuid()?,
+                    EXPIRE_MS_TAG => expire_ms = Some(field.i64()?),
+                    _ => {}
+                }
+                Ok(())
+            })?;
+        }
         Ok(OffsetValue {
             offset,
             leader_epoch,
@@ -52,43 +62,20 @@ impl OffsetValue {
         })
     }
 
-    /// Version 4, or 1 if the offset has a time of its own to expire at: that version alone can
-    /// say so.
+    /// Encodes version 4. Kafka writes version 1 for an offset with an expiry time, but that version
+    /// has no topic id, so the offset could be mistaken for one of a re-created topic.
     pub(crate) fn encode(&self) -> Bytes {
-        let Some(expire_ms) = self.expire_ms else {
-            return self.encode_flexible();
-        };
-        let mut writer = Writer::new(1);
-        writer.i64(self.offset);
-        writer.string(&self.metadata);
-        writer.i64(self.commit_ms);
-        writer.i64(expire_ms);
-        writer.finish()
-    }
-
-    /// What is read again when this was written: with a time of its own to expire at, an offset
-    /// loses its leader epoch and its topic's id, in Kafka too.
-    pub(crate) fn into_recorded(self) -> OffsetValue {
-        match self.expire_ms {
-            None => self,
-            Some(_) => OffsetValue {
-                leader_epoch: -1,
-                topic: Uuid::nil(),
-                ..self
-            },
-        }
-    }
-
-    fn encode_flexible(&self) -> Bytes {
         let mut writer = Writer::new(4);
         writer.i64(self.offset);
         writer.i32(self.leader_epoch);
         writer.compact_string(&self.metadata);
         writer.i64(self.commit_ms);
-        if self.topic.is_nil() {
-            writer.tags(&[]);
-        } else {
-            writer.tags(&[(0, self.topic.as_bytes())]);
+        let topic = (0, &self.topic.as_bytes()[..]);
+        let expire_ms = self.expire_ms.map(i64::to_be_bytes);
+        match (&expire_ms, self.topic.is_nil()) {
+            (None, true) => writer.tags(&[]),
+            (None, false) => writer.tags(&[topic]),
+            (Some(expire_ms), _) => writer.tags(&[topic, (EXPIRE_MS_TAG, expire_ms)]),
         }
         writer.finish()
     }

@@ -39,7 +39,11 @@ fn offsets_of_all_versions_are_read() {
         ..offset.clone()
     };
     assert_eq!(OffsetValue::decode(&first), Ok(expiring.clone()));
-    assert_eq!(expiring.encode(), Bytes::from(first));
+    let with_id = OffsetValue {
+        topic: uuid::Uuid::from_u128(3),
+        ..expiring
+    };
+    assert_eq!(OffsetValue::decode(&with_id.encode()), Ok(with_id));
     let third = [
         &[0, 3][..],
         &7i64.to_be_bytes(),

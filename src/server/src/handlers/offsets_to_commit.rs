@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use tailwater_broker::error_code::{UNKNOWN_TOPIC_ID, UNKNOWN_TOPIC_OR_PARTITION};
 use tailwater_broker::metadata::MetadataImage;
 use tailwater_group::{GroupError, OffsetToCommit, TopicRef};
 
@@ -24,9 +25,12 @@ impl OffsetsToCommit {
         offset: impl FnOnce(TopicRef) -> OffsetToCommit,
     ) {
         let checked = topic.clone().and_then(|name| {
-            let partitions = image.topic(&name).map_or(0, |topic| topic.partitions);
-            let offset = offset(TopicRef::Name(name));
-            let is_there = (0..partitions).contains(&offset.partition);
+            let topic = image
+                .topic(&name)
+                .ok_or(GroupError::UnknownTopicOrPartition)?;
+            // By id: the topic may be deleted and re-created before the coordinator gets the commit.
+            let offset = offset(TopicRef::Id(topic.id));
+            let is_there = (0..topic.partitions).contains(&offset.partition);
             is_there
                 .then_some(offset)
                 .ok_or(GroupError::UnknownTopicOrPartition)
@@ -52,9 +56,14 @@ impl OffsetsToCommit {
         let mut committed = committed.into_iter();
         let code = |refusal: Option<GroupError>| match refusal {
             Some(error) => error.code(),
-            None => committed
+            None => match committed
                 .next()
-                .expect("the coordinator answers each offset"),
+                .expect("the coordinator answers each offset")
+            {
+                // Deleted since `add`. Older request versions have no error code for topic ids.
+                UNKNOWN_TOPIC_ID => UNKNOWN_TOPIC_OR_PARTITION,
+                code => code,
+            },
         };
         self.refusals.into_iter().map(code).collect()
     }
