@@ -17,8 +17,6 @@ pub trait Topics {
     fn by_name(&self, name: &str) -> Option<TopicInfo>;
     /// The name of the topic with this id.
     fn name_of(&self, id: Uuid) -> Option<&str>;
-    /// Calls for each topic, in the order of their names.
-    fn each(&self, visit: &mut dyn FnMut(&str, TopicInfo));
-    /// Changes whenever a topic comes, goes or grows.
+    /// Increases whenever a topic is created, deleted or grows, and whenever ACLs change.
     fn version(&self) -> u64;
 }

@@ -87,6 +87,10 @@ impl Groups {
         }
         let group = if classic.is_idle() {
             ConsumerGroup::new(id.clone())
+        } else if classic.has_denied_topics() {
+            return Err(GroupError::GroupIdNotFound(format!(
+                "Cannot upgrade classic group {id} to consumer group because a member subscribes to a topic that it is not authorized to describe."
+            )));
         } else if classic.is_of_consumers() {
             let state = classic.leaving_state();
             ConsumerGroup::from_classic(&context(step), &state, &mut records)?

@@ -1,5 +1,7 @@
 //! What a coordinator refuses, with Kafka's codes.
 
+use std::sync::Arc;
+
 use tailwater_coordinator::Trouble;
 use thiserror::Error;
 
@@ -81,6 +83,10 @@ pub enum GroupError {
     /// The regular expression does not compile, or is too large.
     #[error("{0}")]
     InvalidRegularExpression(String),
+    /// The member's regular expression has no current matches. The caller computes them and repeats
+    /// the heartbeat with [`crate::ConsumerHeartbeat::regex_matches`].
+    #[error("The subscription's regular expression has not been resolved yet.")]
+    UnresolvedRegex(Arc<str>),
     /// A member of the new protocol commits in a version that knows no member epochs.
     #[error(
         "OffsetCommit version 9 or above must be used by members using the modern group protocol."
@@ -167,7 +173,7 @@ impl GroupError {
             GroupError::RecordsTooLarge => -1,
             GroupError::UnknownTopicOrPartition => 3,
             GroupError::OffsetMetadataTooLarge => 12,
-            GroupError::CoordinatorLoadInProgress => 14,
+            GroupError::CoordinatorLoadInProgress | GroupError::UnresolvedRegex(_) => 14,
             GroupError::CoordinatorNotAvailable => 15,
             GroupError::NotCoordinator => 16,
             GroupError::IllegalGeneration => 22,

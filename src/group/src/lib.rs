@@ -26,6 +26,7 @@ mod memory;
 mod model;
 mod offsets;
 mod parts;
+mod pattern;
 mod records;
 mod reply;
 mod request;
@@ -36,11 +37,12 @@ mod testing;
 mod timers;
 
 pub use assignor::{Assignor, Partitions, Subscriber};
+pub use classic::subscribed_topics;
 pub use config::{GroupConfig, MigrationPolicy};
-pub use consumer::TopicPattern;
 pub use coordinator::Coordinator;
 pub use error::GroupError;
 pub use parts::SnapshotCursor;
+pub use pattern::Matcher;
 pub use reply::{
     ClassicMember, ConsumerDescription, ConsumerHeartbeatReply, ConsumerMember, Description,
     FetchedOffset, FetchedOffsets, Joined, JoinedMember, Listed, MemberResult, Reply, Synced,
@@ -48,8 +50,8 @@ pub use reply::{
 };
 pub use request::{
     CommitOffsets, ConsumerHeartbeat, DeleteOffsets, FetchOffsets, Heartbeat, Identity, JoinGroup,
-    LeaveGroup, LeavingMember, ListGroups, OfTransaction, OffsetToCommit, Request, SyncGroup,
-    TopicRef, WantedOffsets,
+    LeaveGroup, LeavingMember, ListGroups, OfTransaction, OffsetToCommit, RegexMatches, Request,
+    SyncGroup, TopicRef, WantedOffsets,
 };
 
 /// What one step comes to.

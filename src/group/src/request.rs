@@ -90,6 +90,9 @@ pub struct JoinGroup {
     pub can_skip_assignment: bool,
     /// Why it joins; for logs.
     pub reason: Option<Arc<str>>,
+    /// Whether its subscription names a topic that the requester may not describe. Irrelevant to a
+    /// classic group, but a consumer group's assignments would reveal whether the topic exists.
+    pub has_denied_topics: bool,
 }
 
 /// SyncGroup, all versions.
@@ -269,4 +272,20 @@ pub struct ConsumerHeartbeat {
     pub owned: Option<Vec<(Uuid, Vec<i32>)>>,
     /// Whether the coordinator must choose the member's id (version 0).
     pub may_lack_member: bool,
+    /// Identifies the requester's permissions; `None` if it may describe every topic. Members share
+    /// the matches of a regular expression only if they have the same scope.
+    pub access_scope: Option<Arc<str>>,
+    /// Set when the request is repeated after [`crate::GroupError::UnresolvedRegex`].
+    pub regex_matches: Option<RegexMatches>,
+}
+
+/// The topics that match a regular expression and that the requester may describe.
+#[derive(Debug, Clone, PartialEq)]
+pub struct RegexMatches {
+    /// The expression.
+    pub regex: Arc<str>,
+    /// The names, in ascending order.
+    pub topics: Vec<Arc<str>>,
+    /// The version of the metadata (topics and ACLs) that was used.
+    pub metadata_version: u64,
 }

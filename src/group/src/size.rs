@@ -17,9 +17,6 @@ use crate::step::Step;
 /// What a committed offset takes as a record, besides its names.
 const OFFSET_BYTES: u64 = 64;
 
-/// A topic's name is no longer.
-const TOPIC_NAME_BYTES_MAX: usize = 249;
-
 fn sum(lengths: impl Iterator<Item = usize>) -> u64 {
     lengths.map(|length| length as u64).sum()
 }
@@ -39,14 +36,19 @@ fn subscribed(heartbeat: &ConsumerHeartbeat) -> u64 {
     sum(names.chain(regex).map(|name| name.len()))
 }
 
-fn committed(commit: &CommitOffsets, offset_metadata_max: usize) -> u64 {
+fn matched(heartbeat: &ConsumerHeartbeat) -> u64 {
+    let names = heartbeat.regex_matches.iter().flat_map(|it| &it.topics);
+    sum(names.map(|name| name.len() + 2))
+}
+
+fn committed(commit: &CommitOffsets, step: &Step<'_>) -> u64 {
     let offsets = commit.offsets.iter().map(|offset| {
         let metadata = offset.metadata.as_ref().map_or(0, |text| text.len());
         // What is longer is refused by itself, and not written.
-        let metadata = metadata.min(4 * offset_metadata_max);
+        let metadata = metadata.min(4 * step.config.offset_metadata_max);
         let topic = match &offset.topic {
             TopicRef::Name(name) => name.len(),
-            TopicRef::Id(_) => TOPIC_NAME_BYTES_MAX,
+            TopicRef::Id(id) => step.topics.name_of(*id).map_or(0, str::len),
         };
         commit.group.len() + topic + metadata
     });
@@ -78,11 +80,12 @@ impl Groups {
                 Reply::Synced(Err(GroupError::RecordsTooLarge))
             }
             Request::ConsumerHeartbeat(beat)
-                if too_large(subscribed(beat), &beat.group, &beat.member, &beat.instance) =>
+                if too_large(subscribed(beat), &beat.group, &beat.member, &beat.instance)
+                    || matched(beat) > max =>
             {
                 Reply::ConsumerHeartbeat(Err(GroupError::RecordsTooLarge))
             }
-            Request::Commit(commit) if committed(commit, step.config.offset_metadata_max) > max => {
+            Request::Commit(commit) if committed(commit, step) > max => {
                 let refused = commit.offsets.iter();
                 Reply::Committed(refused.map(|_| Err(GroupError::RecordsTooLarge)).collect())
             }

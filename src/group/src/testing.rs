@@ -11,8 +11,8 @@ use uuid::Uuid;
 
 use crate::{
     CommitOffsets, Coordinator, FetchOffsets, GroupConfig, GroupError, Heartbeat, Identity,
-    JoinGroup, LeaveGroup, LeavingMember, OffsetToCommit, Outcome, Reply, Request, SnapshotCursor,
-    SyncGroup, TopicRef, WantedOffsets,
+    JoinGroup, LeaveGroup, LeavingMember, Matcher, OffsetToCommit, Outcome, RegexMatches, Reply,
+    Request, SnapshotCursor, SyncGroup, TopicRef, WantedOffsets,
 };
 
 /// Topics by name.
@@ -31,15 +31,24 @@ impl Topics for Known {
             .map(|(name, _)| &**name)
     }
 
-    fn each(&self, visit: &mut dyn FnMut(&str, TopicInfo)) {
-        for (name, info) in &self.0 {
-            visit(name, *info);
-        }
-    }
-
     fn version(&self) -> u64 {
         self.0.len() as u64
     }
+}
+
+/// Matches a regular expression against all topics.
+pub(crate) fn resolve(
+    regex: Arc<str>,
+    topics: &BTreeMap<String, TopicInfo>,
+    metadata_version: u64,
+) -> Result<RegexMatches, GroupError> {
+    let mut matcher = Matcher::compile(&regex)?;
+    let matched = topics.keys().filter(|name| matcher.matches(name));
+    Ok(RegexMatches {
+        topics: matched.map(|name| Arc::from(&**name)).collect(),
+        regex,
+        metadata_version,
+    })
 }
 
 /// A moment of a machine with room for everything.
@@ -214,9 +223,22 @@ impl Rig {
         to
     }
 
+    /// Sends a request that does not wait. Resolves a regular expression as the server does.
     pub(crate) fn ask(&mut self, request: Request) -> Reply {
-        let to = self.send(request);
-        self.replies.remove(&to).expect("a reply at once")
+        let to = self.send(request.clone());
+        match (self.replies.remove(&to).expect("a reply at once"), request) {
+            (
+                Reply::ConsumerHeartbeat(Err(GroupError::UnresolvedRegex(regex))),
+                Request::ConsumerHeartbeat(mut heartbeat),
+            ) => match resolve(regex, &self.topics.0, self.topics.version()) {
+                Ok(matches) => {
+                    heartbeat.regex_matches = Some(matches);
+                    self.ask(Request::ConsumerHeartbeat(heartbeat))
+                }
+                Err(error) => Reply::ConsumerHeartbeat(Err(error)),
+            },
+            (reply, _) => reply,
+        }
     }
 
     /// Lets time go on, doing what is due on the way.
@@ -368,6 +390,7 @@ pub(crate) fn join(group: &str, member: &str) -> JoinGroup {
         needs_known_member: true,
         can_skip_assignment: true,
         reason: None,
+        has_denied_topics: false,
     }
 }
 

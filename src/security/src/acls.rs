@@ -121,6 +121,8 @@ pub struct Acls {
     of_principals: Map<Arc<str>, Own>,
     /// How many entries each name has, whoever they are for.
     named: ByResource<usize>,
+    /// The number of topic entries that name each host address.
+    topic_hosts: Map<IpAddr, usize>,
     count: usize,
 }
 
@@ -129,6 +131,7 @@ impl Default for Acls {
         Self {
             of_principals: Map::new_sync(),
             named: ByResource::default(),
+            topic_hosts: Map::new_sync(),
             count: 0,
         }
     }
@@ -189,6 +192,7 @@ impl Acls {
         let named = self.named.of_mut(acl.resource, acl.pattern);
         let count = named.get(&acl.name).copied().unwrap_or(0);
         named.insert_mut(Arc::clone(&acl.name), count + 1);
+        self.count_topic_host(acl, 1);
         self.count += 1;
     }
 
@@ -206,7 +210,26 @@ impl Acls {
             }
             count => named.insert_mut(Arc::clone(&acl.name), count - 1),
         }
+        self.count_topic_host(acl, -1);
         self.count -= 1;
+    }
+
+    fn count_topic_host(&mut self, acl: &Acl, change: isize) {
+        let (ResourceType::Topic, Ok(host)) = (acl.resource, acl.host.parse::<IpAddr>()) else {
+            return;
+        };
+        let count = self.topic_hosts.get(&host).copied().unwrap_or(0);
+        match count.saturating_add_signed(change) {
+            0 => {
+                self.topic_hosts.remove_mut(&host);
+            }
+            count => self.topic_hosts.insert_mut(host, count),
+        }
+    }
+
+    /// Returns whether a topic entry names this host address.
+    pub(crate) fn has_topic_host(&self, host: IpAddr) -> bool {
+        self.topic_hosts.contains_key(&host)
     }
 
     fn change(&mut self, acl: &Acl, change: impl FnOnce(&mut Vec<Rule>)) {

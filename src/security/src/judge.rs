@@ -129,6 +129,31 @@ impl Judge {
             || self.may(version, (rules, acls), operation, resource, "hardcode")
     }
 
+    /// Returns a digest of everything about the requester that topic decisions depend on: its
+    /// principal, its roles, and its host if an ACL names that. Requesters with equal digests get
+    /// equal decisions. `None` for a super user.
+    pub fn topic_scope(
+        &mut self,
+        version: u64,
+        (rules, acls): (&Rules, &Acls),
+    ) -> Option<Arc<str>> {
+        self.keep_up(version, rules);
+        if self.is_super {
+            return None;
+        }
+        let host = acls.has_topic_host(self.who.host).then_some(self.who.host);
+        let host = host.map(|host| host.to_string()).unwrap_or_default();
+        let mut digest = ring::digest::Context::new(&ring::digest::SHA256);
+        for part in self.who.names.iter().map(|name| &**name).chain([&*host]) {
+            digest.update(&(part.len() as u64).to_be_bytes());
+            digest.update(part.as_bytes());
+        }
+        let digest = digest.finish();
+        let half = digest.as_ref().iter().take(16);
+        let number = half.fold(0_u128, |number, byte| number << 8 | u128::from(*byte));
+        Some(Arc::from(format!("{number:032x}")))
+    }
+
     fn keep_up(&mut self, version: u64, rules: &Rules) {
         if self.version == Some(version) {
             return;
@@ -218,6 +243,26 @@ mod tests {
         let mut bob = Principal::user("bob");
         bob.groups = Arc::from([Arc::from("Group:devs")]);
         assert!(reads(bob));
+    }
+
+    #[test]
+    fn topic_scope_depends_on_the_host_only_if_an_acl_names_it() {
+        let (rules, mut acls) = (Rules::default(), Acls::default());
+        let scope = |acls: &Acls, user: &str, host: &str| {
+            Judge::new(Principal::user(user), host.parse().unwrap()).topic_scope(0, (&rules, acls))
+        };
+        let alice = scope(&acls, "alice", "10.0.0.1");
+        assert_ne!(alice, scope(&acls, "bob", "10.0.0.1"));
+        assert_eq!(alice, scope(&acls, "alice", "10.0.0.2"));
+        let by_host = Acl {
+            host: Arc::from("10.0.0.2"),
+            ..allows("User:*")
+        };
+        acls.insert(&by_host);
+        assert_eq!(alice, scope(&acls, "alice", "10.0.0.3"));
+        assert_ne!(alice, scope(&acls, "alice", "10.0.0.2"));
+        acls.remove(&by_host);
+        assert_eq!(alice, scope(&acls, "alice", "10.0.0.2"));
     }
 
     #[test]

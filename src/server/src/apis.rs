@@ -90,7 +90,7 @@ api_table! {
         // As many groups, members and offsets as the coordinators hold.
         OffsetFetch: Alone, FromOthers, [Describe Group, Describe Topic] => offset_fetch::handle.await;
         FindCoordinator: Alone, Small, [Describe Group, Describe TransactionalId] => find_coordinator::handle.await;
-        JoinGroup: AloneAndParks, FromMembers, [Read Group] => join_group::handle.await;
+        JoinGroup: AloneAndParks, FromMembers, [Read Group, Describe Topic] => join_group::handle.await;
         SyncGroup: AloneAndParks, FromMembers, [Read Group] => sync_group::handle.await;
         Heartbeat: Alone, Small, [Read Group] => heartbeat::handle.await;
         LeaveGroup: Alone, Small, [Read Group] => leave_group::handle.await;

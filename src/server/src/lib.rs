@@ -40,6 +40,7 @@ mod large_replies;
 mod latency_target;
 mod limits;
 mod memory;
+mod patterns;
 mod pressure;
 mod program;
 mod registry;

@@ -20,6 +20,7 @@ use crate::identity::Identity;
 use crate::large_replies::LargeReplies;
 use crate::limits::{LOGIN_MAX, LOGINS_MAX, MISTAKES_TOLD_EVERY};
 use crate::memory::MemoryPlan;
+use crate::patterns::PatternQueue;
 use crate::pressure::{self, Pressure};
 use crate::program::Program;
 use crate::registry::Registry;
@@ -107,6 +108,7 @@ pub(crate) struct Shard {
     pub(crate) guard: Rc<Guard>,
     /// What copies topics of another cluster, if anything does.
     pub(crate) shadow: Option<Arc<Shadow>>,
+    pub(crate) patterns: Rc<PatternQueue>,
     pub(crate) registry: Rc<Registry>,
     replies: ReplyMemory,
     pub(crate) large_replies: Rc<LargeReplies>,
@@ -131,6 +133,7 @@ impl Shard {
             entrance: door.entrance,
             guard: Rc::new(Guard::new(program)),
             shadow: program.shadow.clone(),
+            patterns: Rc::new(PatternQueue::new()),
             registry: Rc::new(Registry::default()),
             large_replies: Rc::new(LargeReplies::new(replies.clone())),
             replies,

@@ -25,7 +25,6 @@ impl Topics for NoTopics {
     fn name_of(&self, _: Uuid) -> Option<&str> {
         None
     }
-    fn each(&self, _: &mut dyn FnMut(&str, TopicInfo)) {}
     fn version(&self) -> u64 {
         0
     }

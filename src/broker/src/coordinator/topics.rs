@@ -14,12 +14,6 @@ impl Topics for MetadataImage {
         self.topic_by_id(id).map(|topic| &*topic.name)
     }
 
-    fn each(&self, visit: &mut dyn FnMut(&str, TopicInfo)) {
-        for topic in self.topics() {
-            visit(&topic.name, info(topic));
-        }
-    }
-
     fn version(&self) -> u64 {
         MetadataImage::version(self)
     }

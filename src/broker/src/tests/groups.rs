@@ -34,6 +34,7 @@ pub(super) fn join(group: &str, member: &str) -> Request {
         needs_known_member: false,
         can_skip_assignment: false,
         reason: None,
+        has_denied_topics: false,
     })
 }
 

@@ -44,6 +44,8 @@ fn beat(epoch: i32) -> ConsumerHeartbeat {
         assignor: None,
         owned: (epoch == 0).then(Vec::new),
         may_lack_member: false,
+        access_scope: None,
+        regex_matches: None,
     }
 }
 

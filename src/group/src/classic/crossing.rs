@@ -14,6 +14,11 @@ impl ClassicGroup {
         self.has_consumers()
     }
 
+    /// Returns whether a member subscribes to a topic that it may not describe.
+    pub(crate) fn has_denied_topics(&self) -> bool {
+        self.members.values().any(|member| member.has_denied_topics)
+    }
+
     /// Whether there is a record of it.
     pub(crate) fn is_recorded(&self) -> bool {
         self.durable.is_some()

@@ -190,6 +190,7 @@ impl ClassicGroup {
         let names = subscription::bytes_max(&member.protocols);
         member.protocols = own_protocols(&join.protocols);
         self.unnoted_bytes += subscription::bytes_max(&member.protocols).saturating_sub(names);
+        member.has_denied_topics = join.has_denied_topics;
         member.rebalance_timeout_ms = join.rebalance_timeout_ms;
         member.session_timeout_ms = join.session_timeout_ms;
         for (name, _) in &member.protocols {

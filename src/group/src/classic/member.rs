@@ -31,6 +31,8 @@ pub(crate) struct Member {
     /// Its assignors in its order of preference, no name twice.
     pub(crate) protocols: Vec<(Arc<str>, Bytes)>,
     pub(crate) assignment: Bytes,
+    /// [`JoinGroup::has_denied_topics`] of its last join. Not persisted.
+    pub(super) has_denied_topics: bool,
     /// Its JoinGroup that waits for the others.
     pub(super) join: Option<ReplyTo>,
     /// Its SyncGroup that waits for the leader's.
@@ -65,6 +67,7 @@ impl Member {
             session_timeout_ms: join.session_timeout_ms,
             protocols: own_protocols(&join.protocols),
             assignment: Bytes::new(),
+            has_denied_topics: join.has_denied_topics,
             join: None,
             sync: None,
             new: true,
@@ -83,6 +86,7 @@ impl Member {
             session_timeout_ms: state.session_timeout_ms,
             protocols: state.protocols,
             assignment: state.assignment,
+            has_denied_topics: false,
             join: None,
             sync: None,
             new: false,
@@ -108,6 +112,7 @@ impl Member {
                 .into_iter()
                 .collect(),
             assignment: value.assignment,
+            has_denied_topics: false,
             join: None,
             sync: None,
             new: false,

@@ -32,6 +32,7 @@ use crate::step::Step;
 pub(crate) use join::refuse as refuse_join;
 pub(crate) use member::Member;
 pub(crate) use subscription::CONSUMER;
+pub use subscription::subscribed_topics;
 
 /// Where a group stands.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -36,6 +36,17 @@ pub(super) fn topics(metadata: impl Iterator<Item = Bytes>) -> Option<BTreeSet<A
     Some(topics)
 }
 
+/// Iterates over the topic names in a JoinGroup's protocol metadata (`ConsumerProtocolSubscription`),
+/// up to the first malformed one.
+pub fn subscribed_topics(metadata: &[u8]) -> impl Iterator<Item = &str> {
+    let mut reader = Reader::new(metadata);
+    let count = reader.i16().and_then(|_| reader.count()).unwrap_or(0);
+    (0..count).map_while(move |_| {
+        let length = usize::try_from(reader.i16().ok()?).ok()?;
+        std::str::from_utf8(reader.take(length).ok()?).ok()
+    })
+}
+
 /// The names in a member's metadata, as they stand there, and how many.
 fn names(metadata: &Bytes) -> Result<(Bytes, usize), RecordError> {
     let mut reader = Reader::new(metadata);

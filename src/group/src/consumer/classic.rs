@@ -56,11 +56,11 @@ impl ConsumerGroup {
             .map_err(|error| (error, request.member.clone()))?;
         let downgrades = self.is_last_but_for(request, context);
         let told = told_by(request, &subscription, &found.member.told);
-        self.check_memory(context, &found, &told, None)
+        self.check_memory(context, &found, &told, &[])
             .map_err(|error| (error, request.member.clone()))?;
 
         self.hand_over(&found, out);
-        let changed = self.subscribe(context, found.member, told, out);
+        let changed = self.subscribe(context, found.member, told, None, out);
         self.refresh(context, changed, out);
         let says = owned(context.topics, &subscription.owned);
         if !downgrades {
@@ -98,6 +98,9 @@ impl ConsumerGroup {
         let allowed = config.session_timeout_min_ms..=config.session_timeout_max_ms;
         if !allowed.contains(&request.session_timeout_ms) {
             return Err(GroupError::InvalidSessionTimeout);
+        }
+        if request.has_denied_topics {
+            return Err(GroupError::TopicDenied);
         }
         self.check_room(id, config)?;
         let classic = || {
@@ -370,6 +373,7 @@ fn told_by(
         client_host: request.identity.client_host.clone(),
         topic_names: sorted(&subscription.topics),
         topic_regex: Some(Arc::from("")),
+        scoped_regex: None,
         rebalance_timeout_ms: match request.rebalance_timeout_ms {
             -1 => before.rebalance_timeout_ms,
             timeout => timeout,

@@ -159,8 +159,11 @@ fn crossing(
         return Err(refused(&state.group, why));
     }
     let mut assigned = Owned::new();
+    let topic_names = sorted(&subscription.topics);
     for (name, partitions) in &assignment.partitions {
-        let Some(topic) = context.topics.by_name(name) else {
+        // The leader chose these names, and only the subscription was checked against ACLs.
+        let is_subscribed = topic_names.binary_search(name).is_ok();
+        let Some(topic) = context.topics.by_name(name).filter(|_| is_subscribed) else {
             continue;
         };
         // A leader may have given out what there is not.
@@ -181,8 +184,9 @@ fn crossing(
         rack: subscription.rack,
         client_id: classic.client_id.clone(),
         client_host: classic.client_host.clone(),
-        topic_names: sorted(&subscription.topics),
+        topic_names,
         topic_regex: None,
+        scoped_regex: None,
         rebalance_timeout_ms: classic.rebalance_timeout_ms,
         assignor: None,
         classic: Some(ClassicMetadata {

@@ -42,8 +42,10 @@ pub(crate) struct ConsumerGroup {
     pub(super) targets: BTreeMap<Arc<str>, Partitions>,
     /// Who has a partition, or has still to let go of it.
     pub(super) owners: BTreeMap<(Uuid, i32), Arc<str>>,
-    /// What each regular expression in use stands for.
+    /// The matches of each regular expression in use, by [`Member::regex`].
     pub(super) regexes: BTreeMap<Arc<str>, RegexValue>,
+    /// The metadata version of each entry of `regexes`. Not persisted: versions restart with the broker.
+    pub(super) regex_versions: BTreeMap<Arc<str>, u64>,
     pub(super) timers: Timers,
     /// The version of topics that the subscriptions were last compared with.
     pub(super) topics_seen: Option<u64>,
@@ -69,6 +71,7 @@ impl ConsumerGroup {
             targets: BTreeMap::new(),
             owners: BTreeMap::new(),
             regexes: BTreeMap::new(),
+            regex_versions: BTreeMap::new(),
             timers: Timers::default(),
             topics_seen: None,
             reads: BTreeMap::new(),
@@ -283,7 +286,10 @@ impl ConsumerGroup {
                 self.bytes += regex_bytes(regex, &value);
                 self.regexes.insert(regex.clone(), value)
             }
-            None => self.regexes.remove(regex),
+            None => {
+                self.regex_versions.remove(regex);
+                self.regexes.remove(regex)
+            }
         };
         self.bytes -= old.map_or(0, |old| regex_bytes(regex, &old));
     }

@@ -12,14 +12,14 @@ use uuid::Uuid;
 
 use super::group::{ConsumerGroup, after};
 use super::member::{AWAY_EPOCH, Member, MemberState, Owned};
-use super::pattern::TopicPattern;
+use super::regex::scoped_key;
 use super::timers::Due;
 use crate::assignor::Assignor;
 use crate::config::GroupConfig;
 use crate::error::GroupError;
 use crate::records::ConsumerMemberValue;
 use crate::reply::ConsumerHeartbeatReply;
-use crate::request::ConsumerHeartbeat;
+use crate::request::{ConsumerHeartbeat, RegexMatches};
 
 /// The epoch of a member that leaves.
 const LEAVE_EPOCH: i32 = -1;
@@ -126,16 +126,21 @@ impl ConsumerGroup {
         self.check_room(&id, context.config)?;
         let found = self.find(&id, request)?;
         let told = told_by(request, &found.member.told);
-        let pattern = self.check_regex(&told)?;
-        self.check_memory(context, &found, &told, pattern.as_ref())?;
+        let at = after(context.moment, context.config.consumer_session_timeout_ms);
+        let matches = self.needed_matches(context, &told, request);
+        if matches.is_err() && self.members.contains_key(&id) {
+            // The session must not expire while the caller resolves the expression.
+            self.timers.set(&id, Due::Session, at);
+        }
+        let matches = matches?;
+        self.check_memory(context, &found, &told, self.new_matches(&told, matches))?;
 
         let before = found.member.assigned.clone();
         self.hand_over(&found, out);
-        let changed = self.subscribe(context, found.member, told, out);
+        let changed = self.subscribe(context, found.member, told, matches, out);
         self.refresh(context, changed, out);
         self.retarget(context, out);
         let member = self.reconcile(context, &id, changed, request.owned.as_deref(), out);
-        let at = after(context.moment, context.config.consumer_session_timeout_ms);
         self.timers.set(&id, Due::Session, at);
         for classic in [Due::Join, Due::Sync] {
             self.timers.cancel(&id, classic);
@@ -255,39 +260,21 @@ impl ConsumerGroup {
         self.set_current(found.member.clone(), out);
     }
 
-    /// Refuses a regular expression that nobody uses yet and that does not compile.
-    pub(super) fn check_regex(
-        &self,
-        told: &ConsumerMemberValue,
-    ) -> Result<Option<TopicPattern>, GroupError> {
-        match told.topic_regex.as_deref() {
-            None | Some("") => Ok(None),
-            Some(regex) if self.regexes.contains_key(regex) => Ok(None),
-            Some(regex) => TopicPattern::compile(regex).map(Some),
-        }
-    }
-
-    /// Takes what a member tells. Says whether it is subscribed to something else than before.
+    /// Applies a member's subscription, and new matches of its regular expression if there are any.
+    /// Returns whether the subscription or its topics have changed.
     pub(super) fn subscribe(
         &mut self,
         context: &Context<'_>,
         member: Member,
         told: ConsumerMemberValue,
+        matches: Option<&RegexMatches>,
         out: &mut Vec<Record>,
     ) -> bool {
-        let old_regex = member.regex().cloned();
         let is_new = !self.members.contains_key(&member.id);
         if is_new || told != member.told {
             self.set_told(&member.id, told.clone(), out);
         }
-        let new_regex = self.members[&member.id].regex().cloned();
-        let regex_changed = old_regex != new_regex;
-        if let Some(old) = old_regex.filter(|_| regex_changed) {
-            self.drop_regex(&old, out);
-        }
-        if let Some(new) = new_regex.filter(|new| !self.regexes.contains_key(new)) {
-            self.resolve(context, &new, out);
-        }
+        let regex_changed = self.update_regex(context, &member.told, &told, matches, out);
         regex_changed || member.told.topic_names != told.topic_names
     }
 
@@ -422,6 +409,7 @@ impl ConsumerGroup {
 /// What a member will have told once the request is taken.
 fn told_by(request: &ConsumerHeartbeat, before: &ConsumerMemberValue) -> ConsumerMemberValue {
     let or = |new: &Option<Arc<str>>, old: &Option<Arc<str>>| new.clone().or_else(|| old.clone());
+    let topic_regex = or(&request.topic_regex, &before.topic_regex);
     ConsumerMemberValue {
         instance: or(&request.instance, &before.instance),
         rack: or(&request.rack, &before.rack),
@@ -431,7 +419,8 @@ fn told_by(request: &ConsumerHeartbeat, before: &ConsumerMemberValue) -> Consume
             Some(names) => sorted(names),
             None => before.topic_names.clone(),
         },
-        topic_regex: or(&request.topic_regex, &before.topic_regex),
+        scoped_regex: scoped_key(topic_regex.as_deref(), request.access_scope.as_deref()),
+        topic_regex,
         rebalance_timeout_ms: match request.rebalance_timeout_ms {
             -1 => before.rebalance_timeout_ms,
             timeout => timeout,

@@ -75,6 +75,7 @@ impl Member {
                 client_host: Arc::from(""),
                 topic_names: Vec::new(),
                 topic_regex: None,
+                scoped_regex: None,
                 rebalance_timeout_ms: -1,
                 assignor: None,
                 classic: None,
@@ -87,9 +88,9 @@ impl Member {
         }
     }
 
-    /// Its regular expression; none if it has none or an empty one.
+    /// Returns the key of its regular expression's matches, if it subscribes by one.
     pub(super) fn regex(&self) -> Option<&Arc<str>> {
-        self.told.topic_regex.as_ref().filter(|it| !it.is_empty())
+        super::regex::key_of(&self.told)
     }
 
     pub(super) fn is_classic(&self) -> bool {

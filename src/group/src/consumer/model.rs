@@ -242,13 +242,20 @@ impl World {
             assignor: None,
             owned: says.then(|| lists(&client.held)),
             may_lack_member: false,
+            access_scope: None,
+            regex_matches: None,
         };
         client.said = Some(client.held.clone());
         check_heartbeat(&request, &self.config).unwrap();
         for _ in 0..1 + u64::from(self.dice.one_in(10)) {
-            let request = request.clone();
+            let (mut request, topics) = (request.clone(), self.topics.by_name.clone());
             self.ask(Some((at, self.requests)), move |group, context, out| {
-                let reply = group.heartbeat(context, &request, out);
+                let mut reply = group.heartbeat(context, &request, out);
+                if let Err(GroupError::UnresolvedRegex(regex)) = reply {
+                    let version = context.topics.version();
+                    request.regex_matches = crate::testing::resolve(regex, &topics, version).ok();
+                    reply = group.heartbeat(context, &request, out);
+                }
                 Answer::Beat(reply.map(|(reply, aftermath)| {
                     assert_eq!(aftermath, Aftermath::Stays);
                     reply
@@ -309,6 +316,7 @@ impl World {
             needs_known_member: true,
             can_skip_assignment: true,
             reason: None,
+            has_denied_topics: false,
         };
         self.ask(Some((at, self.requests)), move |group, context, out| {
             let joined = group.join(context, &request, out);
@@ -344,6 +352,8 @@ impl World {
             assignor: None,
             owned: None,
             may_lack_member: false,
+            access_scope: None,
+            regex_matches: None,
         };
         client.start_over();
         client.running = false;

@@ -3,7 +3,7 @@
 //! A member that brings more than there is room for is refused. Topics grow without asking a group:
 //! without room for their new partitions, a group goes on with those that it reads already.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tailwater_coordinator::Topics;
@@ -11,7 +11,6 @@ use uuid::Uuid;
 
 use super::group::ConsumerGroup;
 use super::heartbeat::{Context, Found};
-use super::pattern::TopicPattern;
 use crate::assignor::Partitions;
 use crate::error::GroupError;
 use crate::memory::MEMBER_BYTES;
@@ -22,14 +21,14 @@ const LOOKED_ONE_BY_ONE_MAX: usize = 20_000;
 
 impl ConsumerGroup {
     /// Refuses what there is no room for: a member, what it tells beyond what it has told before,
-    /// and the partitions of topics that nobody of the group has read. `pattern` is what it is
-    /// subscribed to, if the group does not know it yet.
+    /// and the partitions of topics that nobody of the group has read. `matched` are the topics
+    /// of its regular expression, if the group has no entry for them yet.
     pub(super) fn check_memory(
         &self,
         context: &Context<'_>,
         found: &Found,
         told: &ConsumerMemberValue,
-        pattern: Option<&TopicPattern>,
+        matched: &[Arc<str>],
     ) -> Result<(), GroupError> {
         let (id, before) = (&found.member.id, &found.member.told);
         let is_new = found.replaces.is_none() && !self.members.contains_key(id);
@@ -52,18 +51,10 @@ impl ConsumerGroup {
                 partitions += topic.partitions;
             }
         }
-        let mut matched = Vec::new();
-        if let Some(pattern) = pattern {
-            context.topics.each(&mut |name, topic| {
-                if pattern.matches(name) {
-                    matched.push(name.into());
-                    partitions += topic.partitions;
-                }
-            });
-        }
-        let read = u64::try_from(partitions).unwrap_or(0) * READ_PARTITION_BYTES;
+        let read = u64::try_from(partitions).unwrap_or(0) * READ_PARTITION_BYTES
+            + self.unread_bytes(context.topics, matched.iter().map(|name| &**name));
         let grown = self.grown_bytes(context.topics);
-        let bytes = told_bytes(id, told) + names_bytes(&matched) + read + grown;
+        let bytes = told_bytes(id, told) + names_bytes(matched) + read + grown;
         let mut room = context.moment.room;
         if is_new {
             room.take_new(bytes + MEMBER_BYTES)?;
@@ -79,41 +70,40 @@ impl ConsumerGroup {
         room.take_old(self.grown_bytes(context.topics)).is_err()
     }
 
-    /// What the topics of now would take beyond those that the group has looked at: the names that
-    /// its regular expressions mean, and partitions.
+    /// Returns whether there is memory to replace a regular expression's `known` matches.
+    pub(super) fn has_room_for_matches(
+        &self,
+        context: &Context<'_>,
+        known: &[Arc<str>],
+        matched: &[Arc<str>],
+    ) -> bool {
+        let added = matched
+            .iter()
+            .filter(|name| known.binary_search(name).is_err());
+        let bytes = names_bytes(matched).saturating_sub(names_bytes(known))
+            + self.unread_bytes(context.topics, added.map(|name| &**name))
+            + self.grown_bytes(context.topics);
+        let mut room = context.moment.room;
+        room.take_old(bytes).is_ok()
+    }
+
+    /// Returns the memory needed for partitions added since the group last saw the topics.
     fn grown_bytes(&self, topics: &dyn Topics) -> u64 {
         if self.topics_seen == Some(topics.version()) {
             return 0;
         }
-        let expressions = self.regexes.keys();
-        let patterns: Vec<TopicPattern> = expressions
-            .filter_map(|regex| TopicPattern::compile(regex).ok())
-            .collect();
-        let mut names: BTreeSet<Arc<str>> =
-            self.members
-                .values()
-                .fold(BTreeSet::new(), |mut names, member| {
-                    names.extend(member.told.topic_names.iter().cloned());
-                    names
-                });
-        let mut matched = 0;
-        if !patterns.is_empty() {
-            topics.each(&mut |name, _| {
-                let by = patterns.iter().filter(|it| it.matches(name)).count() as u64;
-                if by > 0 {
-                    matched += by * name_bytes(name);
-                    names.insert(Arc::from(name));
-                }
-            });
-        }
-        let known = self.regexes.values().map(|it| names_bytes(&it.topics));
-        let read = self.reads_now();
-        let unread = names.iter().filter_map(|name| topics.by_name(name));
-        let unread = unread.map(|topic| {
+        self.unread_bytes(topics, self.subscribed_names().into_iter())
+    }
+
+    /// Returns the memory needed for these topics' partitions that the group does not read yet.
+    fn unread_bytes<'a>(&self, topics: &dyn Topics, names: impl Iterator<Item = &'a str>) -> u64 {
+        let mut read = None;
+        let unread = names.filter_map(|name| topics.by_name(name)).map(|topic| {
+            let read = read.get_or_insert_with(|| self.reads_now());
             let before = read.get(&topic.id).copied().unwrap_or(0);
             u64::try_from(topic.partitions - before).unwrap_or(0)
         });
-        unread.sum::<u64>() * READ_PARTITION_BYTES + matched.saturating_sub(known.sum())
+        unread.sum::<u64>() * READ_PARTITION_BYTES
     }
 
     /// How many partitions of each topic the group reads.
@@ -156,6 +146,7 @@ pub(super) fn told_bytes(id: &str, told: &ConsumerMemberValue) -> u64 {
         &told.instance,
         &told.rack,
         &told.topic_regex,
+        &told.scoped_regex,
         &told.assignor,
     ];
     let texts: usize = texts.into_iter().flatten().map(|text| text.len()).sum();

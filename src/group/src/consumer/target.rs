@@ -10,47 +10,13 @@ use uuid::Uuid;
 use super::group::ConsumerGroup;
 use super::heartbeat::Context;
 use super::member::Member;
-use super::pattern::TopicPattern;
 use super::reconcile::Way;
 use crate::assignor::{Partitions, Subscriber};
-use crate::records::RegexValue;
 
 /// A subscription: the names and the regular expression.
 type Subscribed<'a> = (&'a [Arc<str>], Option<&'a Arc<str>>);
 
 impl ConsumerGroup {
-    /// Asks all topics' names which of them a regular expression means.
-    pub(super) fn resolve(
-        &mut self,
-        context: &Context<'_>,
-        regex: &Arc<str>,
-        out: &mut Vec<Record>,
-    ) {
-        // Whoever brought the expression compiled it; one of a log of others that does not compile
-        // means no topic.
-        let mut topics = Vec::new();
-        if let Ok(pattern) = TopicPattern::compile(regex) {
-            context.topics.each(&mut |name, _| {
-                if pattern.matches(name) {
-                    topics.push(Arc::from(name));
-                }
-            });
-        }
-        if self
-            .regexes
-            .get(regex)
-            .is_some_and(|known| known.topics == topics)
-        {
-            return;
-        }
-        let value = RegexValue {
-            topics,
-            version: i64::try_from(context.topics.version()).unwrap_or(i64::MAX),
-            timestamp_ms: context.moment.wall_ms,
-        };
-        self.set_regex(regex, value, out);
-    }
-
     /// Compares the subscriptions with the topics of now, unless neither has changed, and raises
     /// the group's epoch if anything is different.
     pub(super) fn refresh(&mut self, context: &Context<'_>, changed: bool, out: &mut Vec<Record>) {
@@ -59,11 +25,7 @@ impl ConsumerGroup {
         if version != self.topics_seen && !changed && self.lacks_room_to_grow(context) {
             return;
         }
-        if version != self.topics_seen {
-            for regex in self.regexes.keys().cloned().collect::<Vec<_>>() {
-                self.resolve(context, &regex, out);
-            }
-        } else if !changed && self.epoch != 0 {
+        if version == self.topics_seen && !changed && self.epoch != 0 {
             return;
         }
         self.topics_seen = version;

@@ -15,7 +15,7 @@ use crate::{
 /// Topics that tests create.
 #[derive(Debug, Default)]
 pub(super) struct TestTopics {
-    by_name: BTreeMap<String, TopicInfo>,
+    pub(super) by_name: BTreeMap<String, TopicInfo>,
     version: u64,
     ids: u128,
 }
@@ -51,12 +51,6 @@ impl Topics for TestTopics {
         found.map(|(name, _)| name.as_str())
     }
 
-    fn each(&self, visit: &mut dyn FnMut(&str, TopicInfo)) {
-        for (name, topic) in &self.by_name {
-            visit(name, *topic);
-        }
-    }
-
     fn version(&self) -> u64 {
         self.version
     }
@@ -79,6 +73,8 @@ fn request(member: &str, epoch: i32) -> ConsumerHeartbeat {
         assignor: None,
         owned: None,
         may_lack_member: false,
+        access_scope: None,
+        regex_matches: None,
     }
 }
 
@@ -531,6 +527,7 @@ fn an_empty_group_is_of_whichever_protocol_comes_next() {
 }
 
 mod heartbeats;
+mod regex;
 mod room;
 mod statics;
 

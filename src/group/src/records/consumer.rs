@@ -8,6 +8,9 @@ use uuid::Uuid;
 
 use super::{RecordError, first_tag, version};
 
+/// The tagged field of a member that holds `scoped_regex`. Not one of Kafka's, which skips it.
+const SCOPED_REGEX_TAG: u32 = 10_000;
+
 fn no_tags(reader: &mut Reader<'_>) -> Result<(), RecordError> {
     reader.tags(|_, _| Ok(()))
 }
@@ -68,6 +71,8 @@ pub(crate) struct ConsumerMemberValue {
     pub(crate) client_host: Arc<str>,
     pub(crate) topic_names: Vec<Arc<str>>,
     pub(crate) topic_regex: Option<Arc<str>>,
+    /// The key of `topic_regex`'s matches, if ACLs restrict them: `(?#SCOPE)REGEX`.
+    pub(crate) scoped_regex: Option<Arc<str>>,
     pub(crate) rebalance_timeout_ms: i32,
     pub(crate) assignor: Option<Arc<str>>,
     /// Of a member that speaks the classic protocol.
@@ -85,7 +90,7 @@ impl ConsumerMemberValue {
     pub(crate) fn decode(bytes: &[u8]) -> Result<ConsumerMemberValue, RecordError> {
         let mut reader = Reader::new(bytes);
         version(&mut reader, 5, 0)?;
-        Ok(ConsumerMemberValue {
+        let mut value = ConsumerMemberValue {
             instance: reader.compact_nullable_string()?,
             rack: reader.compact_nullable_string()?,
             client_id: reader.compact_string()?,
@@ -94,8 +99,18 @@ impl ConsumerMemberValue {
             topic_regex: reader.compact_nullable_string()?,
             rebalance_timeout_ms: reader.i32()?,
             assignor: reader.compact_nullable_string()?,
-            classic: first_tag(&mut reader, ClassicMetadata::decode)?.flatten(),
-        })
+            classic: None,
+            scoped_regex: None,
+        };
+        reader.tags(|tag, field| {
+            match tag {
+                0 => value.classic = ClassicMetadata::decode(field)?,
+                SCOPED_REGEX_TAG => value.scoped_regex = Some(field.compact_string()?),
+                _ => {}
+            }
+            Ok(())
+        })?;
+        Ok(value)
     }
 
     pub(crate) fn encode(&self) -> Bytes {
@@ -108,10 +123,18 @@ impl ConsumerMemberValue {
         writer.compact_nullable_string(self.topic_regex.as_deref());
         writer.i32(self.rebalance_timeout_ms);
         writer.compact_nullable_string(self.assignor.as_deref());
-        match &self.classic {
-            // Kafka says that there is none, rather than nothing.
-            None => writer.tags(&[(0, &[0])]),
-            Some(classic) => writer.tags(&[(0, &classic.encode())]),
+        // Kafka says that there is none, rather than nothing.
+        let classic = self
+            .classic
+            .as_ref()
+            .map_or_else(|| vec![0], ClassicMetadata::encode);
+        match &self.scoped_regex {
+            None => writer.tags(&[(0, &classic)]),
+            Some(key) => {
+                let mut field = Writer::bare();
+                field.compact_string(key);
+                writer.tags(&[(0, &classic), (SCOPED_REGEX_TAG, &field.into_inner())]);
+            }
         }
         writer.finish()
     }

@@ -92,6 +92,8 @@ fn a_subscription_that_would_not_fit_a_batch_is_refused() {
         assignor: None,
         owned: Some(Vec::new()),
         may_lack_member: false,
+        access_scope: None,
+        regex_matches: None,
     };
     let mut beat = |request| match rig.ask(Request::ConsumerHeartbeat(request)) {
         Reply::ConsumerHeartbeat(result) => result.map(|reply| reply.member_epoch),

@@ -1,7 +1,11 @@
 //! ConsumerGroupHeartbeat: a member of the new protocol joins, stays or leaves (KIP-848).
 
-use tailwater_group::{ConsumerHeartbeat, ConsumerHeartbeatReply, GroupError, Reply, Request};
-use tailwater_security::Operation;
+use std::sync::Arc;
+
+use tailwater_group::{
+    ConsumerHeartbeat, ConsumerHeartbeatReply, GroupError, RegexMatches, Reply, Request,
+};
+use tailwater_security::{Operation, ResourceType};
 use tailwater_wire::Response;
 use tailwater_wire::messages::consumer_group_heartbeat_response::{Assignment, TopicPartitions};
 use tailwater_wire::messages::{ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse};
@@ -27,18 +31,55 @@ pub(crate) async fn handle(
     if !names.all(|name| authorizer.may_topic(Operation::Describe, name)) {
         return Response::ConsumerGroupHeartbeat(failed(&GroupError::TopicDenied));
     }
-    let heartbeat = heartbeat(context, request);
-    let group = heartbeat.group.clone();
-    let result = match shard
-        .broker
-        .ask_group(group, Request::ConsumerHeartbeat(heartbeat))
-        .await
-    {
-        Ok(Reply::ConsumerHeartbeat(result)) => result,
-        Ok(other) => foreign(&other),
-        Err(error) => Err(error),
+    let mut heartbeat = heartbeat(context, request);
+    heartbeat.access_scope = authorizer.topic_scope();
+    let result = match send(shard, heartbeat.clone()).await {
+        Err(GroupError::UnresolvedRegex(regex)) => {
+            Box::pin(resolve_and_send(shard, context, heartbeat, regex)).await
+        }
+        result => result,
     };
     Response::ConsumerGroupHeartbeat(result.map_or_else(|error| failed(&error), answered))
+}
+
+async fn send(
+    shard: &Shard,
+    heartbeat: ConsumerHeartbeat,
+) -> Result<ConsumerHeartbeatReply, GroupError> {
+    let (group, request) = (
+        heartbeat.group.clone(),
+        Request::ConsumerHeartbeat(heartbeat),
+    );
+    match shard.broker.ask_group(group, request).await? {
+        Reply::ConsumerHeartbeat(result) => result,
+        other => foreign(&other),
+    }
+}
+
+/// Matches the member's regular expression against the topics that the requester may describe, and
+/// repeats the heartbeat with the result.
+async fn resolve_and_send(
+    shard: &Shard,
+    context: &RequestContext,
+    mut heartbeat: ConsumerHeartbeat,
+    regex: Arc<str>,
+) -> Result<ConsumerHeartbeatReply, GroupError> {
+    let principal = context.session.access.principal();
+    let pattern = shard.patterns.compile(&principal, &regex).await?;
+    // Topics, ACLs and scope come from one metadata image, taken after waiting in the queue.
+    let authorizer = context.authorizer(shard);
+    let names = authorizer
+        .image()
+        .topics()
+        .map(|topic| Arc::clone(&topic.name));
+    let sees = |name: &str| authorizer.sees(Operation::Describe, ResourceType::Topic, name);
+    heartbeat.access_scope = authorizer.topic_scope();
+    heartbeat.regex_matches = Some(RegexMatches {
+        regex,
+        topics: pattern.filter(names, |name| name, sees).await?,
+        metadata_version: authorizer.image().version(),
+    });
+    send(shard, heartbeat).await
 }
 
 fn heartbeat(
@@ -65,6 +106,8 @@ fn heartbeat(
                 .collect()
         }),
         may_lack_member: context.header.version < MEMBER_ID_FROM,
+        access_scope: None,
+        regex_matches: None,
     }
 }
 

@@ -3,8 +3,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tailwater_group::{GroupError, JoinGroup, Joined, JoinedMember, Reply, Request};
-use tailwater_security::Operation;
+use tailwater_group::{
+    GroupError, JoinGroup, Joined, JoinedMember, Reply, Request, subscribed_topics,
+};
+use tailwater_security::{Operation, ResourceType};
+use tailwater_shards::yield_now;
 use tailwater_wire::Response;
 use tailwater_wire::messages::join_group_response::JoinGroupResponseMember;
 use tailwater_wire::messages::{JoinGroupRequest, JoinGroupResponse};
@@ -19,6 +22,8 @@ const REBALANCE_TIMEOUT_FROM: i16 = 1;
 const KNOWN_MEMBER_FROM: i16 = 4;
 /// KIP-814: a leader may be told that it need not assign.
 const SKIP_ASSIGNMENT_FROM: i16 = 9;
+/// The number of ACL checks between two yields.
+const CHECKS_PER_SLICE: usize = 256;
 
 pub(crate) async fn handle(
     shard: &Shard,
@@ -29,7 +34,8 @@ pub(crate) async fn handle(
     if !context.authorizer(shard).may_group(Operation::Read, &group) {
         return Response::JoinGroup(refused(&GroupError::Denied, &Arc::from("")));
     }
-    let join = translate(context, request, group.clone());
+    let mut join = translate(context, request, group.clone());
+    join.has_denied_topics = has_denied_topics(shard, context, &join).await;
     let answer = shard
         .broker
         .ask_group_and_wait(&group, Request::Join(join), || {
@@ -42,6 +48,27 @@ pub(crate) async fn handle(
         Ok(other) => foreign(&other),
         Err(error) => refused(&error, &Arc::from("")),
     })
+}
+
+/// Returns whether a consumer subscribes to a topic that the requester may not describe.
+async fn has_denied_topics(shard: &Shard, context: &RequestContext, join: &JoinGroup) -> bool {
+    let authorizer = context.authorizer(shard);
+    if !authorizer.has_rules() || &*join.protocol_type != "consumer" {
+        return false;
+    }
+    let names = join
+        .protocols
+        .iter()
+        .flat_map(|(_, metadata)| subscribed_topics(metadata));
+    for (checks, name) in (1..).zip(names) {
+        if !authorizer.sees(Operation::Describe, ResourceType::Topic, name) {
+            return true;
+        }
+        if checks % CHECKS_PER_SLICE == 0 {
+            yield_now().await;
+        }
+    }
+    false
 }
 
 fn translate(context: &RequestContext, request: JoinGroupRequest, group: Arc<str>) -> JoinGroup {
@@ -67,6 +94,7 @@ fn translate(context: &RequestContext, request: JoinGroupRequest, group: Arc<str
         needs_known_member: version >= KNOWN_MEMBER_FROM,
         can_skip_assignment: version >= SKIP_ASSIGNMENT_FROM,
         reason: owned_option(request.reason.as_ref()),
+        has_denied_topics: false,
     }
 }
 

@@ -2,7 +2,6 @@
 
 use tailwater_broker::error_code::NONE;
 use tailwater_broker::transaction::{Filters, Listed, State};
-use tailwater_group::TopicPattern;
 use tailwater_security::{Operation, ResourceType};
 use tailwater_wire::messages::list_transactions_response::TransactionState;
 use tailwater_wire::messages::{
@@ -22,7 +21,7 @@ pub(crate) async fn handle(
     context: &RequestContext,
     request: ListTransactionsRequest,
 ) -> Response {
-    let mut response = listed(shard, request).await;
+    let mut response = listed(shard, context, request).await;
     let authorizer = context.authorizer(shard);
     let sees = |state: &TransactionState| {
         let id = &state.transactional_id;
@@ -32,7 +31,11 @@ pub(crate) async fn handle(
     Response::ListTransactions(response)
 }
 
-async fn listed(shard: &Shard, request: ListTransactionsRequest) -> ListTransactionsResponse {
+async fn listed(
+    shard: &Shard,
+    context: &RequestContext,
+    request: ListTransactionsRequest,
+) -> ListTransactionsResponse {
     let response = ListTransactionsResponse::default();
     let asked = request.state_filters;
     let state = |name: &StrBytes| State::from_name(name);
@@ -47,10 +50,12 @@ async fn listed(shard: &Shard, request: ListTransactionsRequest) -> ListTransact
     let response = response.with_unknown_state_filters(unknown);
     let pattern = request.transactional_id_pattern;
     let pattern = pattern.filter(|pattern| !pattern.is_empty());
-    let pattern = match pattern
-        .map(|pattern| TopicPattern::compile(&pattern))
-        .transpose()
-    {
+    let principal = context.session.access.principal();
+    let pattern = match pattern {
+        Some(pattern) => shard.patterns.compile(&principal, &pattern).await.map(Some),
+        None => Ok(None),
+    };
+    let pattern = match pattern {
         Ok(pattern) => pattern,
         Err(error) => return response.with_error_code(error.code()),
     };
@@ -63,13 +68,17 @@ async fn listed(shard: &Shard, request: ListTransactionsRequest) -> ListTransact
         Ok(found) => found,
         Err(error) => return response.with_error_code(error.code()),
     };
-    let matches = |listed: &&Listed| {
-        !nothing
-            && pattern
-                .as_ref()
-                .is_none_or(|pattern| pattern.matches(&listed.id))
+    let authorizer = context.authorizer(shard);
+    let sees = |id: &str| authorizer.sees(Operation::Describe, ResourceType::TransactionalId, id);
+    let found = match pattern {
+        _ if nothing => Vec::new(),
+        Some(pattern) => match pattern.filter(found, |listed| &listed.id, sees).await {
+            Ok(matched) => matched,
+            Err(error) => return response.with_error_code(error.code()),
+        },
+        None => found,
     };
-    let states = found.iter().filter(matches).map(answer).collect();
+    let states = found.iter().map(answer).collect();
     response
         .with_error_code(NONE)
         .with_transaction_states(states)

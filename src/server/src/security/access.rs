@@ -175,6 +175,19 @@ impl Authorizer<'_> {
         self.sees(operation, ResourceType::Cluster, CLUSTER)
     }
 
+    /// Returns the metadata that this authorizer decides by.
+    pub(crate) fn image(&self) -> &MetadataImage {
+        &self.image
+    }
+
+    /// Returns [`Judge::topic_scope`] of the requester; `None` if no ACLs apply to it.
+    pub(crate) fn topic_scope(&self) -> Option<Arc<str>> {
+        let rules = self.image.settings().access.as_ref()?;
+        let acls = &self.image.security().acls;
+        let mut judge = self.context.session.access.judge.borrow_mut();
+        judge.topic_scope(self.image.access_version(), (rules, acls))
+    }
+
     /// Whether the request may do that with any topic at all.
     pub(crate) fn may_any_topic(&self, operation: Operation) -> bool {
         let Some(rules) = &self.image.settings().access else {

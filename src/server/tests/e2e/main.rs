@@ -12,6 +12,7 @@ mod lifecycle;
 mod limits;
 mod own_client;
 mod produce_and_fetch;
+mod regex_subscriptions;
 mod requests;
 mod security;
 mod shard_direct;

@@ -23,7 +23,7 @@ const LOGIN_FAILED: i16 = 58;
 const QUOTA_EXCEEDED: i16 = 89;
 
 /// Two shards whose clients log in; `admin` may do everything, and others what they are given.
-fn guarded(settings: &[(&str, &str)]) -> ServerConfig {
+pub(crate) fn guarded(settings: &[(&str, &str)]) -> ServerConfig {
     let mut config = config(2);
     config.listeners[0].sasl = Some(Sasl {
         mechanisms: vec![Mechanism::Scram(Scram::Sha256), Mechanism::Plain],
@@ -49,11 +49,11 @@ fn guarded(settings: &[(&str, &str)]) -> ServerConfig {
     config
 }
 
-fn secret(text: &str) -> Secret {
+pub(crate) fn secret(text: &str) -> Secret {
     Secret(text.to_owned())
 }
 
-fn by_scram(user: &str, password: &str) -> Login {
+pub(crate) fn by_scram(user: &str, password: &str) -> Login {
     Login::Scram {
         mechanism: Scram::Sha256,
         user: user.to_owned(),
@@ -62,7 +62,7 @@ fn by_scram(user: &str, password: &str) -> Login {
     }
 }
 
-fn of(login: Option<Login>) -> Config {
+pub(crate) fn of(login: Option<Login>) -> Config {
     let mut config = Config::new(vec![Address {
         host: addr().ip().to_string(),
         port: addr().port(),
@@ -76,11 +76,11 @@ async fn enter(user: &str, password: &str) -> Result<Client<OnShard>, Error> {
     Client::connect(OnShard, of(Some(by_scram(user, password)))).await
 }
 
-async fn admin() -> Client<OnShard> {
+pub(crate) async fn admin() -> Client<OnShard> {
     enter("admin", "admin's").await.expect("the first user")
 }
 
-async fn topic(name: &str) -> Arc<str> {
+pub(crate) async fn topic(name: &str) -> Arc<str> {
     let topic = NewTopic {
         name: name.to_owned(),
         partitions: Some(2),

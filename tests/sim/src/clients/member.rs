@@ -167,6 +167,7 @@ impl Turn<'_> {
             needs_known_member: false,
             can_skip_assignment: false,
             reason: None,
+            has_denied_topics: false,
         });
         match self.broker.ask_group_and_wait(&group, join, || {}).await {
             Ok(Reply::Joined(Ok(joined))) => {
@@ -236,6 +237,8 @@ impl Turn<'_> {
             assignor: None,
             owned: Some(owned),
             may_lack_member: false,
+            access_scope: None,
+            regex_matches: None,
         });
         match self.ask(beat).await {
             Some(Reply::ConsumerHeartbeat(Ok(reply))) => {
@@ -324,6 +327,8 @@ impl Turn<'_> {
                 assignor: None,
                 owned: None,
                 may_lack_member: false,
+                access_scope: None,
+                regex_matches: None,
             }),
         };
         self.ask(leave).await;

@@ -28,6 +28,8 @@ fn beat(
         assignor: None,
         owned: (epoch == 0).then(Vec::new),
         may_lack_member: false,
+        access_scope: None,
+        regex_matches: None,
     };
     change(&mut request);
     match rig.ask(Request::ConsumerHeartbeat(request)) {

@@ -1,24 +1,18 @@
-//! Subscriptions by regular expression: RE2's syntax, matched in linear time.
+//! Translation of RE2's syntax to that of `regex-syntax`, and limits on what is costly to parse.
 //!
-//! An expression comes from the network. It is bounded in length, its program in size, and every
-//! match in time by the length of the topic's name. The engine is the `regex` crate's, whose syntax
-//! differs from RE2's in corners; what RE2 reads otherwise is rewritten, what RE2 does not have is
-//! refused. A topic matches if its whole name does, as with Java's `Pattern.matches`.
+//! Constructs that RE2 interprets differently are rewritten, and those it lacks are rejected.
 
 use std::fmt::Write as _;
 
-use regex::{Regex, RegexBuilder};
+use regex_syntax::escape;
 
-use crate::error::GroupError;
-
-/// A longer expression is refused.
-const REGEX_BYTES_MAX: usize = 4_096;
-/// An expression whose program would take more is refused.
-const PROGRAM_BYTES_MAX: usize = 1 << 20;
-/// What a match may keep of the program's states; past it, it starts over.
-const CACHE_BYTES_MAX: usize = 1 << 18;
-/// How deep groups may nest.
-const NEST_MAX: u32 = 128;
+/// The most `\p` and `\P` classes in an expression. Each expands to hundreds of ranges.
+const UNICODE_CLASSES_MAX: usize = 64;
+/// The most large classes after `(?i)`. Case folding visits every code point of a class, up to 1.1
+/// million, and it happens before the size limit of the program applies.
+const FOLDED_CLASSES_MAX: usize = 4;
+/// Ranges that end below this code point are cheap to case-fold.
+const SMALL_RANGE_END: char = '\u{100}';
 /// The names that may stand in `[:alpha:]`.
 const CLASSES: [&str; 14] = [
     "alnum", "alpha", "ascii", "blank", "cntrl", "digit", "graph", "lower", "print", "punct",
@@ -27,75 +21,32 @@ const CLASSES: [&str; 14] = [
 /// RE2's bound on a count of repetitions.
 const REPEAT_MAX: u32 = 1_000;
 
-/// A compiled expression.
-#[derive(Debug)]
-pub struct TopicPattern(Regex);
-
-impl TopicPattern {
-    /// Compiles an expression.
-    ///
-    /// # Errors
-    /// `INVALID_REGULAR_EXPRESSION` with the reason, also for one that is too long (4,096 bytes)
-    /// or whose program would be too large (1 MiB).
-    pub fn compile(expression: &str) -> Result<TopicPattern, GroupError> {
-        let refuse = |reason: String| {
-            GroupError::InvalidRegularExpression(format!(
-                "SubscribedTopicRegex `{expression}` is not a valid regular expression: {reason}."
-            ))
-        };
-        if expression.len() > REGEX_BYTES_MAX {
-            return Err(GroupError::InvalidRegularExpression(format!(
-                "SubscribedTopicRegex of {} bytes is longer than {REGEX_BYTES_MAX} bytes.",
-                expression.len()
-            )));
-        }
-        let translated = Translator::translate(expression).map_err(refuse)?;
-        // Alone first, so that what closes a group too many cannot open the one around it.
-        build(&translated).map_err(refuse)?;
-        let whole = build(&format!("\\A(?:{translated})\\z")).map_err(refuse)?;
-        Ok(TopicPattern(whole))
-    }
-
-    /// Whether the whole of a topic's name matches.
-    pub fn matches(&self, topic: &str) -> bool {
-        self.0.is_match(topic)
-    }
-}
-
-fn build(expression: &str) -> Result<Regex, String> {
-    RegexBuilder::new(expression)
-        .size_limit(PROGRAM_BYTES_MAX)
-        .dfa_size_limit(CACHE_BYTES_MAX)
-        .nest_limit(NEST_MAX)
-        .build()
-        .map_err(|error| match error {
-            regex::Error::CompiledTooBig(_) => "expression is too large".to_owned(),
-            other => {
-                let text = other.to_string();
-                let last = text.lines().last().unwrap_or_default();
-                last.trim_start_matches("error: ").to_owned()
-            }
-        })
-}
-
 fn is_octal(character: char) -> bool {
     character.is_digit(8)
 }
 
 /// Rewrites RE2's syntax as the engine's.
-struct Translator<'a> {
+pub(super) struct Translator<'a> {
     rest: &'a str,
     out: String,
     /// Whether a repetition stands just before: RE2 does not let another one follow.
     repeated: bool,
+    /// Whether an `i` flag has occurred. Its scope is ignored, which errs on the safe side.
+    may_fold: bool,
+    unicode_classes: usize,
+    folded_classes: usize,
 }
 
 impl<'a> Translator<'a> {
-    fn translate(expression: &'a str) -> Result<String, String> {
+    /// Returns the translated expression, or why it is rejected.
+    pub(super) fn translate(expression: &'a str) -> Result<String, String> {
         let mut translator = Translator {
             rest: expression,
             out: String::with_capacity(expression.len() + 8),
             repeated: false,
+            may_fold: false,
+            unicode_classes: 0,
+            folded_classes: 0,
         };
         while let Some(next) = translator.peek() {
             let repeats = match next {
@@ -136,6 +87,38 @@ impl<'a> Translator<'a> {
         Ok(translator.out)
     }
 
+    /// Counts a class that may span much of Unicode.
+    fn count_large_class(&mut self) -> Result<(), String> {
+        self.folded_classes += usize::from(self.may_fold);
+        if self.folded_classes > FOLDED_CLASSES_MAX {
+            return Err(format!(
+                "expression is too large: more than {FOLDED_CLASSES_MAX} case-insensitive Unicode classes"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Translates the rest of a `\p` or `\P` class.
+    fn unicode_class(&mut self, kind: char) -> Result<(), String> {
+        self.unicode_classes += 1;
+        if self.unicode_classes > UNICODE_CLASSES_MAX {
+            return Err(format!(
+                "expression is too large: more than {UNICODE_CLASSES_MAX} Unicode classes"
+            ));
+        }
+        self.count_large_class()?;
+        let name = match self.bump() {
+            Some('{') => self.rest.split_once('}').map(|(name, rest)| {
+                self.rest = rest;
+                name.to_owned()
+            }),
+            letter => letter.map(String::from),
+        };
+        let name = name.ok_or("invalid character class range")?;
+        let _ = write!(self.out, "\\{kind}{{{name}}}");
+        Ok(())
+    }
+
     fn peek(&self) -> Option<char> {
         self.rest.chars().next()
     }
@@ -148,8 +131,7 @@ impl<'a> Translator<'a> {
 
     fn literal(&mut self, literal: char) {
         let mut bytes = [0; 4];
-        self.out
-            .push_str(&regex::escape(literal.encode_utf8(&mut bytes)));
+        self.out.push_str(&escape(literal.encode_utf8(&mut bytes)));
     }
 
     /// Takes a repetition of `bytes`, and the `?` that makes it lazy.
@@ -173,19 +155,19 @@ impl<'a> Translator<'a> {
     fn escape(&mut self) -> Result<(), String> {
         if let Some(quoted) = self.rest.strip_prefix("\\Q") {
             let (text, rest) = quoted.split_once("\\E").unwrap_or((quoted, ""));
-            self.out.push_str(&regex::escape(text));
+            self.out.push_str(&escape(text));
             self.rest = rest;
             return Ok(());
         }
         let after = self.rest[1..].chars().next();
         match after {
-            Some('b') => {
+            // RE2's word boundaries are ASCII.
+            Some(kind @ ('b' | 'B')) => {
                 self.rest = &self.rest[2..];
-                // Alone the engine would read a brace that follows as part of it.
-                self.out.push_str("(?:\\b)");
+                let _ = write!(self.out, "(?-u:\\{kind})");
                 Ok(())
             }
-            Some(kind @ ('A' | 'z' | 'B')) => {
+            Some(kind @ ('A' | 'z')) => {
                 self.rest = &self.rest[2..];
                 let _ = write!(self.out, "(?:\\{kind})");
                 Ok(())
@@ -208,25 +190,18 @@ impl<'a> Translator<'a> {
                 }
                 Ok(true)
             }
+            // RE2's Perl classes are ASCII.
             'd' | 'D' | 's' | 'S' | 'w' | 'W' => {
-                let _ = write!(self.out, "\\{kind}");
+                let negation = if kind.is_ascii_uppercase() { "^" } else { "" };
+                let members = match kind.to_ascii_lowercase() {
+                    'd' => "0-9",
+                    's' => "\\t\\n\\f\\r ",
+                    _ => "0-9A-Za-z_",
+                };
+                let _ = write!(self.out, "[{negation}{members}]");
                 Ok(false)
             }
-            'p' | 'P' => {
-                let _ = write!(self.out, "\\{kind}");
-                match self.bump() {
-                    Some('{') => {
-                        let Some((name, rest)) = self.rest.split_once('}') else {
-                            return Err("invalid character class range".to_owned());
-                        };
-                        let _ = write!(self.out, "{{{name}}}");
-                        self.rest = rest;
-                    }
-                    Some(letter) => self.out.push(letter),
-                    None => return Err("invalid character class range".to_owned()),
-                }
-                Ok(false)
-            }
+            'p' | 'P' => self.unicode_class(kind).map(|()| false),
             '0' => {
                 self.octal('0');
                 Ok(true)
@@ -301,20 +276,29 @@ impl<'a> Translator<'a> {
                     if !CLASSES.contains(&name) {
                         return Err("invalid character class range".to_owned());
                     }
+                    if self.rest.starts_with("[:^") {
+                        self.count_large_class()?;
+                    }
                     self.out.push_str(&self.rest[..end]);
                     self.rest = &self.rest[end..];
                 }
                 Some(_) => {
+                    if matches!(self.rest.as_bytes(), [b'\\', b'D' | b'S' | b'W', ..]) {
+                        self.count_large_class()?;
+                    }
                     let single = self.class_atom()?;
                     let mut ahead = self.rest.chars();
                     let range = ahead.next() == Some('-') && ahead.next() != Some(']');
                     if single && range {
                         self.bump();
                         self.out.push('-');
-                        if self.peek().is_none() {
-                            return Err(UNCLOSED.to_owned());
+                        let end = self.peek().ok_or(UNCLOSED)?;
+                        if end >= SMALL_RANGE_END || self.rest.starts_with("\\x{") {
+                            self.count_large_class()?;
                         }
-                        self.class_atom()?;
+                        if !self.class_atom()? {
+                            return Err("invalid character class range".to_owned());
+                        }
                     }
                 }
             }
@@ -356,6 +340,7 @@ impl<'a> Translator<'a> {
             .unwrap_or(flags.len());
         match flags[end..].chars().next() {
             Some(':' | ')') => {
+                self.may_fold |= flags[..end].contains('i');
                 self.out.push_str(&self.rest[..end + 3]);
                 self.rest = &self.rest[end + 3..];
                 Ok(())
@@ -395,149 +380,5 @@ fn counted(rest: &str) -> Result<Option<usize>, String> {
         Ok(Some(end + 1))
     } else {
         Err(format!("invalid repetition count: `{}`", &rest[..=end]))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn matches(expression: &str, topic: &str) -> bool {
-        TopicPattern::compile(expression).unwrap().matches(topic)
-    }
-
-    fn reason(expression: &str) -> String {
-        match TopicPattern::compile(expression) {
-            Err(GroupError::InvalidRegularExpression(reason)) => reason,
-            other => panic!("{expression} gave {other:?}"),
-        }
-    }
-
-    #[test]
-    fn a_whole_name_has_to_match() {
-        assert!(matches("foo", "foo"));
-        assert!(!matches("foo", "foobar"));
-        assert!(!matches("foo|bar", "foobar"));
-        assert!(matches("foo|foobar", "foobar"));
-        assert!(matches("^foo.*$", "foo-1"));
-        assert!(matches("", ""));
-        assert!(!matches("", "a"));
-    }
-
-    #[test]
-    fn what_re2_reads_otherwise_is_rewritten() {
-        assert!(matches("\\Qa.b\\E-.*", "a.b-c"));
-        assert!(!matches("\\Qa.b\\E", "axb"));
-        assert!(matches("\\Qa.b", "a.b"));
-        assert!(matches("[a&&b]+", "a&b"));
-        assert!(matches("[[]", "["));
-        assert!(matches("[]a]+", "a]"));
-        assert!(matches("[^]]", "a"));
-        assert!(matches("[+--]+", "+,-"));
-        assert!(matches("[a-c-]+", "b-"));
-        assert!(matches("[[:alpha:]]+", "abc"));
-        assert!(matches("a{,2}", "a{,2}"));
-        assert!(matches("a{2}", "aa"));
-        assert!(matches("a{2,}?", "aaa"));
-        assert!(matches("\\<a\\>", "<a>"));
-        assert!(matches("\\x61\\x{62}", "ab"));
-        assert!(matches("(?i)FOO", "foo"));
-        assert!(matches("(?P<x>a)(?<y>b)(?:c)", "abc"));
-        assert!(matches("\\bfoo\\b", "foo"));
-        assert!(matches("a}", "a}"));
-        assert!(matches("\\pL+\\d", "ab1"));
-        assert!(matches("[\\w.]+", "a.b"));
-    }
-
-    #[test]
-    fn no_class_however_short_is_too_much() {
-        let signs = ['[', ':', ']', '^', '-', '\\', 'a'];
-        let mut classes = vec!["[".to_owned()];
-        let mut from = 0;
-        for _ in 0..3 {
-            let until = classes.len();
-            for at in from..until {
-                classes.extend(
-                    signs
-                        .iter()
-                        .map(|sign| format!("{}{sign}", classes[at]))
-                        .collect::<Vec<_>>(),
-                );
-            }
-            from = until;
-        }
-        let compiled = classes
-            .iter()
-            .filter(|it| TopicPattern::compile(it).is_ok());
-        assert!(compiled.count() > 50);
-        assert!(matches("[[:]", ":") && matches("[[:]", "["));
-    }
-
-    #[test]
-    fn octal_digits_are_a_character() {
-        assert!(matches("\\141\\0141", "a\u{c}1"));
-        assert!(matches("[\\141-\\143]+", "abc"));
-        assert!(matches("a\\0b", "a\0b"));
-        assert!(matches("\\608", "08"));
-        assert!(matches("\\055\\56", "-."));
-        assert!(reason("\\18").contains("not a valid"), "it names a group");
-        assert!(reason("\\8").contains("not a valid"));
-    }
-
-    #[test]
-    fn what_does_not_compile_is_refused_with_a_reason() {
-        assert_eq!(
-            reason("["),
-            "SubscribedTopicRegex `[` is not a valid regular expression: missing closing ]."
-        );
-        for expression in [
-            "(",
-            ")",
-            "a)(b",
-            "*",
-            "a**",
-            "a{2}{3}",
-            "a{1001}",
-            "a{3,2}",
-            "(?x)a",
-            "(?=a)",
-            "(?<=a)b",
-            "(?!a)",
-            "\\1",
-            "\\C",
-            "\\",
-            "\\y",
-            "[b-a]",
-            "[a",
-            "[a-",
-            "\\p{Nonsense}",
-            "(?",
-            "(?i",
-            "\\x{zz}",
-            "\\p",
-            "\\p{",
-            "(?P<",
-            "[[:nonsense:]]",
-        ] {
-            assert!(reason(expression).contains("not a valid"), "{expression}");
-        }
-    }
-
-    #[test]
-    fn what_would_explode_is_refused() {
-        assert!(reason("((a{1000}){1000}){1000}").contains("too large"));
-        assert!(reason("(((((\\pL{30}){30}){30}){30}){30})").contains("too large"));
-        assert!(reason(&"(".repeat(1_000)).contains("not a valid"));
-        assert!(reason(&"a".repeat(REGEX_BYTES_MAX + 1)).contains("longer than"));
-        let nested = format!("{}a{}", "(".repeat(300), ")".repeat(300));
-        assert!(reason(&nested).contains("not a valid"));
-    }
-
-    #[test]
-    fn what_makes_others_go_back_and_forth_is_matched_in_one_go() {
-        let topic = "a".repeat(249);
-        assert!(!matches("(a*)*b", &topic));
-        assert!(!matches("(a|aa)+b", &topic));
-        assert!(!matches("(.*.*.*.*.*)*x", &topic));
     }
 }

@@ -1,0 +1,201 @@
+//! Runs clients' regular expressions without blocking the shard.
+//!
+//! Expressions are compiled on the helper threads and matched on the shard in slices. A shard has at
+//! most [`ACTIVE_MAX`] of them at once, which bounds their memory and their share of the helper
+//! threads. Further requests wait, at most one per connection. Each principal has at most one
+//! expression active or in the shared queue, so its many connections cannot starve other principals.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::Poll;
+
+use tailwater_group::{GroupError, Matcher};
+use tailwater_security::Principal;
+use tailwater_shards::sync::{Permit, Semaphore};
+use tailwater_shards::{aside, yield_now};
+
+/// The most expressions that a shard compiles or matches at once. Each takes up to a few MiB.
+const ACTIVE_MAX: u64 = 2;
+
+/// The cost of an ACL check, in the matcher's units of work, besides one unit per byte of the name.
+const ACL_CHECK_WORK: usize = 128;
+
+/// One shard's queue of regular expressions.
+pub(crate) struct PatternQueue {
+    active: Semaphore,
+    /// One permit for each principal that has a request here.
+    principals: RefCell<BTreeMap<Arc<str>, Rc<Semaphore>>>,
+}
+
+/// A request's reference to its principal's entry; the last one removes the entry.
+struct PrincipalEntry<'a> {
+    queue: &'a PatternQueue,
+    name: Arc<str>,
+    semaphore: Rc<Semaphore>,
+}
+
+impl Drop for PrincipalEntry<'_> {
+    fn drop(&mut self) {
+        if Rc::strong_count(&self.semaphore) == 2 {
+            self.queue.principals.borrow_mut().remove(&self.name);
+        }
+    }
+}
+
+/// A compiled expression. Dropping it admits the next request.
+pub(crate) struct ActivePattern<'a> {
+    matcher: Box<Matcher>,
+    _permits: [Permit; 2],
+    _entry: PrincipalEntry<'a>,
+}
+
+impl PatternQueue {
+    pub(crate) fn new() -> Self {
+        Self {
+            active: Semaphore::new(ACTIVE_MAX),
+            principals: RefCell::default(),
+        }
+    }
+
+    /// Waits for a permit, then compiles the expression.
+    ///
+    /// # Errors
+    /// As [`Matcher::compile`].
+    pub(crate) async fn compile(
+        &self,
+        principal: &Principal,
+        expression: &str,
+    ) -> Result<ActivePattern<'_>, GroupError> {
+        let entry = self.entry(principal.full());
+        let permits = [
+            entry.semaphore.acquire(1).await,
+            self.active.acquire(1).await,
+        ];
+        let expression = expression.to_owned();
+        let matcher = aside(move || Matcher::compile(&expression).map(Box::new)).await?;
+        Ok(ActivePattern {
+            matcher,
+            _permits: permits,
+            _entry: entry,
+        })
+    }
+
+    fn entry(&self, name: &Arc<str>) -> PrincipalEntry<'_> {
+        let mut principals = self.principals.borrow_mut();
+        let semaphore = principals.entry(Arc::clone(name));
+        let semaphore = semaphore.or_insert_with(|| Rc::new(Semaphore::new(1)));
+        PrincipalEntry {
+            queue: self,
+            name: Arc::clone(name),
+            semaphore: Rc::clone(semaphore),
+        }
+    }
+}
+
+impl ActivePattern<'_> {
+    /// Returns the items whose name is visible to the requester and matches, yielding between slices.
+    ///
+    /// Hidden names are never matched: the time or the work that a match takes would reveal them.
+    ///
+    /// # Errors
+    /// As [`Matcher::poll_match`].
+    pub(crate) async fn filter<T>(
+        mut self,
+        items: impl IntoIterator<Item = T>,
+        name_of: impl Fn(&T) -> &str,
+        is_visible: impl Fn(&str) -> bool,
+    ) -> Result<Vec<T>, GroupError> {
+        let mut matched = Vec::new();
+        for item in items {
+            let name = name_of(&item);
+            if self
+                .matcher
+                .charge(ACL_CHECK_WORK + name.len())
+                .is_pending()
+            {
+                yield_now().await;
+            }
+            if is_visible(name) && self.matches(name).await? {
+                matched.push(item);
+            }
+        }
+        Ok(matched)
+    }
+
+    async fn matches(&mut self, name: &str) -> Result<bool, GroupError> {
+        loop {
+            match self.matcher.poll_match(name)? {
+                Poll::Ready(is_match) => return Ok(is_match),
+                Poll::Pending => yield_now().await,
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::future::poll_fn;
+    use std::pin::{Pin, pin};
+    use std::task::{Context, Waker};
+
+    use tailwater_shards::sim::Simulation;
+
+    use super::*;
+
+    fn simulate(test: impl Future<Output = ()> + 'static) {
+        let mut simulation = Simulation::new(1);
+        let task = simulation.spawn("test", test);
+        simulation.run_until_done(&task);
+    }
+
+    fn is_pending(future: Pin<&mut impl Future>) -> bool {
+        future
+            .poll(&mut Context::from_waker(Waker::noop()))
+            .is_pending()
+    }
+
+    #[test]
+    fn one_principal_cannot_take_all_permits() {
+        simulate(async {
+            let queue = PatternQueue::new();
+            let [alice, bob, carol] = ["alice", "bob", "carol"].map(Principal::user);
+            {
+                let first = queue.compile(&alice, "a").await.unwrap();
+                let mut again = pin!(queue.compile(&alice, "a"));
+                assert!(is_pending(again.as_mut()));
+                let _second = queue.compile(&bob, "b").await.unwrap();
+                let mut third = pin!(queue.compile(&carol, "c"));
+                assert!(is_pending(third.as_mut()));
+                drop(first);
+                let _third = third.await.unwrap();
+                assert!(is_pending(again.as_mut()));
+            }
+            assert!(queue.compile(&alice, "(").await.is_err());
+            assert!(queue.principals.borrow().is_empty());
+            assert_eq!(queue.active.available(), ACTIVE_MAX);
+        });
+    }
+
+    #[test]
+    fn filter_yields_while_it_skips_hidden_names() {
+        simulate(async {
+            let queue = PatternQueue::new();
+            let pattern = queue
+                .compile(&Principal::user("alice"), ".*")
+                .await
+                .unwrap();
+            let checks = Cell::new(0);
+            let hide = |_: &str| checks.replace(checks.get() + 1) == usize::MAX;
+            let mut filter = pin!(pattern.filter(vec!["name"; 10_000], |name| name, hide));
+            let matched = poll_fn(|context| {
+                let polled = filter.as_mut().poll(context);
+                assert!(checks.take() <= 256);
+                polled
+            });
+            assert_eq!(matched.await, Ok(Vec::new()));
+        });
+    }
+}
