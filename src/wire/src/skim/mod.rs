@@ -16,6 +16,7 @@
 
 mod cost;
 mod parse;
+pub mod response;
 mod rewrite;
 mod shape;
 mod walk;

@@ -174,7 +174,7 @@ fn stored_metadata_above_the_limits_is_replayed_and_can_be_deleted() {
         permission: Is::from_code(1).unwrap(),
     };
     let mut changes = Vec::new();
-    controller.delete_acls(&[all], &mut changes);
+    controller.delete_acls(&[all], &mut changes).unwrap();
     for change in &changes {
         assert!(Change::Secure(change.clone()).encode().len() < 1 << 20);
     }
