@@ -6,15 +6,11 @@ use std::sync::LazyLock;
 
 use libfuzzer_sys::fuzz_target;
 use tailwater_security::oauth::{Expected, Validator};
-use tailwater_security::{ClientFirst, Credential, Scram, ServerExchange, Shape, parse_bearer};
+use tailwater_security::{Account, ClientFirst, Decoy, Scram, ServerExchange, Shape, parse_bearer};
 
-static NOBODY: LazyLock<Credential> = LazyLock::new(|| {
-    Credential::of_nobody(
-        Scram::Sha256,
-        "nobody",
-        b"a secret of nobody",
-        &Shape::default(),
-    )
+static NOBODY: LazyLock<Account> = LazyLock::new(|| {
+    let shape = Shape::default();
+    Account::Unknown(Decoy::new(Scram::Sha256, "nobody", b"secret", &shape))
 });
 
 static SIGNED: LazyLock<Validator> = LazyLock::new(|| Validator::new(Expected::default()));
@@ -38,5 +34,5 @@ fuzz_target!(|input: &[u8]| {
         assert!(SIGNED.verify(token, 0).is_err(), "nobody has signed it");
     }
     // Whatever a provider publishes.
-    let _refused = Validator::new(Expected::default()).take_keys(input);
+    let _refused = Validator::new(Expected::default()).replace_keys(input);
 });

@@ -107,7 +107,7 @@ counters! {
     Denials => "denials",
     /// An answer held its client up: a quota was used up.
     Throttled => "throttled",
-    /// The audit log has lost this: too much happened at once, or it could not be written.
+    /// An event is missing from the audit log: its category was over its limit, or the write failed.
     AuditDropped => "audit_dropped",
     /// A connection was closed: it sent what is no request, or one that is too large.
     ClosedBadRequest => "closed_bad_request",

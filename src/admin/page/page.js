@@ -223,13 +223,14 @@ async function messages({ topic }) {
   }
 }
 
-const quoted = (text) => (/^[\w.-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`);
+// The arguments come from the URL, which anyone can send. No quoting is safe in every shell, so others are left out.
+const shellWord = (text) => (/^[\w.][\w.-]*$/.test(text) ? text : "NAME");
 const SCREENS = {
   now: [now, () => "tailwater top"],
-  why: [why, ({ api = "Produce", percentile = "99", last = "60" }) => `tailwater latency ${quoted(api)} ${quoted("p" + percentile)} --last ${quoted(last + "s")}`],
+  why: [why, ({ api = "Produce", percentile = "99", last = "60" }) => `tailwater latency ${shellWord(api)} ${shellWord("p" + percentile)} --last ${shellWord(last + "s")}`],
   time: [time, () => "tailwater latency --slow"],
   who: [who, () => "tailwater top --by client"],
-  topics: [topics, ({ topic }) => (topic ? `tailwater consume ${quoted(topic)} --tail 20 --format jsonl` : "tailwater topics list")],
+  topics: [topics, ({ topic }) => (topic ? `tailwater consume ${shellWord(topic)} --tail 20 --format jsonl` : "tailwater topics list")],
 };
 
 let turn = 0;

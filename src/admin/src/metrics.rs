@@ -138,10 +138,17 @@ fn shadows(out: &mut String, watched: &Watched) -> fmt::Result {
         let name = format!("tailwater_shadow_{figure}");
         head(out, &name, "gauge", help)?;
         for of in topics.iter().filter(|of| of[figure].is_number()) {
-            writeln!(out, "{name}{{topic={}}} {}", of["topic"], of[figure])?;
+            let topic = label_value(of["topic"].as_str().unwrap_or_default());
+            writeln!(out, "{name}{{topic=\"{topic}\"}} {}", of[figure])?;
         }
     }
     Ok(())
+}
+
+/// Escapes a label's value. The text format has no escape for most control characters, so all are replaced.
+fn label_value(text: &str) -> String {
+    let escaped = text.replace('\\', r"\\").replace('"', r#"\""#);
+    escaped.replace(char::is_control, "?")
 }
 
 /// What each shard has recorded, API by API.
@@ -195,4 +202,12 @@ fn histogram(out: &mut String, name: &str, labels: &str, of: &Histogram) -> fmt:
     writeln!(out, "{name}_bucket{{{labels},le=\"+Inf\"}} {count}")?;
     writeln!(out, "{name}_sum{{{labels}}} {}", of.sum_ns as f64 / 1e9)?;
     writeln!(out, "{name}_count{{{labels}}} {count}")
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_label_value_cannot_end_its_label_or_its_line() {
+        assert_eq!(super::label_value("a\"} 1\nb\t\\"), r#"a\"} 1?b?\\"#);
+    }
 }

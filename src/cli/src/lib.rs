@@ -10,6 +10,8 @@ mod commands;
 #[cfg(feature = "tools")]
 mod console;
 mod doctor;
+mod escape;
+mod logging;
 mod machine;
 #[cfg(feature = "tools")]
 mod playground;
@@ -20,7 +22,6 @@ mod told;
 mod verify;
 mod version;
 
-use std::io::IsTerminal;
 use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -32,22 +33,14 @@ use signal_hook::iterator::Signals;
 use tailwater_admin::{Admin, Guard, Status};
 use tailwater_server::{Counters, Server, Shutdown};
 use tailwater_shadow::ShadowConfig;
-use tracing_subscriber::Layer as _;
-use tracing_subscriber::filter::Targets;
-use tracing_subscriber::layer::SubscriberExt as _;
-use tracing_subscriber::util::SubscriberInitExt as _;
 
 use arguments::Action;
+use escape::notice;
+use logging::COUNTERS_TARGET;
 use settings::CommandLine;
 
 /// Exit status of a configuration, data directory or machine that was refused.
 const REFUSED: u8 = 1;
-
-/// What the counters are logged by.
-const COUNTERS_TARGET: &str = "tailwater::counters";
-
-/// What is logged when `TAILWATER_LOG` does not say.
-const LOG_DEFAULT: &str = "warn,tailwater::counters=info";
 
 /// Does what the arguments of the process say.
 pub fn run() -> ExitCode {
@@ -94,7 +87,7 @@ pub fn run() -> ExitCode {
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(sentence) => {
-            eprintln!("tailwater: {sentence}");
+            notice!("tailwater: {sentence}");
             ExitCode::from(REFUSED)
         }
     }
@@ -131,7 +124,7 @@ fn serve(
     let own = console::Own::prepare(&mut config, admin_address.is_some());
     #[cfg(feature = "tools")]
     let shows_messages = boot::console_messages(&settings).map_err(sentence)?;
-    start_logging()?;
+    logging::start()?;
     secure::keep_out_of_core_files(&config, &guard);
     let starts = stops_while_it_starts().map_err(sentence)?;
     let signals = signals().map_err(sentence)?;
@@ -184,25 +177,6 @@ fn start_admin(address: SocketAddr, guard: Guard) -> Result<Admin, String> {
 
 fn sentence(error: impl std::fmt::Display) -> String {
     error.to_string()
-}
-
-/// Logs go to standard error, in colour on a terminal only; `TAILWATER_LOG` names levels, for all or
-/// for a target: `warn,tailwater::counters=info`.
-fn start_logging() -> Result<(), String> {
-    let text = std::env::var("TAILWATER_LOG").unwrap_or_else(|_| LOG_DEFAULT.to_owned());
-    let levels: Targets = text
-        .parse()
-        .map_err(|error| format!("`TAILWATER_LOG` is `{text}`, which is no filter: {error}"))?;
-    let lines = tracing_subscriber::fmt::layer()
-        .with_writer(std::io::stderr)
-        .with_ansi(
-            std::io::stderr().is_terminal()
-                && std::env::var_os("NO_COLOR").is_none_or(|no| no.is_empty()),
-        );
-    tracing_subscriber::registry()
-        .with(lines.with_filter(levels))
-        .init();
-    Ok(())
 }
 
 /// SIGTERM and SIGINT end the process at once as long as what is returned says that it starts: the next

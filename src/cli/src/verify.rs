@@ -31,7 +31,7 @@ pub(crate) fn verify(dir: &Path, wal_dir: Option<&Path>) -> Result<(), String> {
         report.partitions,
     );
     for problem in &report.problems {
-        println!("{problem}");
+        println!("{}", crate::escape::one_line(&problem.to_string()));
     }
     match report.problems.len() {
         0 => {

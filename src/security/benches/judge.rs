@@ -35,7 +35,12 @@ fn decisions(criterion: &mut Criterion) {
         .iter()
         .for_each(|topic| acls.insert(&entry("alice", topic)));
     let rules = Rules::default();
-    let judge = || Judge::new(Principal::user("alice"), Ipv4Addr::LOCALHOST.into());
+    let judge = || {
+        Judge::new(
+            Principal::user("alice").expect("a valid name"),
+            Ipv4Addr::LOCALHOST.into(),
+        )
+    };
     let mut known = judge();
     let ask = |judge: &mut Judge, version, topic: &str| {
         judge.may(

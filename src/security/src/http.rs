@@ -20,7 +20,7 @@ const ANSWER_BYTES_MAX: u64 = 256 * 1024 * 1024;
 /// # Errors
 /// One sentence.
 pub fn keys(url: &str) -> Result<Vec<u8>, String> {
-    if let Some(path) = url.strip_prefix("file://") {
+    if let Some(path) = url.strip_prefix("file://").or(url.strip_prefix("file:")) {
         #[expect(
             clippy::disallowed_methods,
             reason = "callers are on threads of their own"
@@ -28,10 +28,21 @@ pub fn keys(url: &str) -> Result<Vec<u8>, String> {
         let bytes = std::fs::read(path);
         return bytes.map_err(|error| format!("cannot read {path}: {error}"));
     }
-    let failed = |error: ureq::Error| format!("{url} does not answer with keys: {error}");
+    let failed = |error: ureq::Error| match error {
+        // Its message repeats the URL.
+        ureq::Error::BadUri(_) => format!("{} is not a valid URL", redact_url(url)),
+        error => format!("cannot fetch {}: {error}", redact_url(url)),
+    };
     let mut answer = agent(PROVIDER_MAX, true)?.get(url).call().map_err(failed)?;
     let body = answer.body_mut().with_config().limit(KEYS_BYTES_MAX);
     body.read_to_vec().map_err(failed)
+}
+
+/// Removes the parts of a URL that may hold a secret: the user information and the query.
+pub fn redact_url(url: &str) -> String {
+    let (scheme, rest) = url.split_at(url.find("://").map_or(0, |at| at + 3));
+    let rest = rest.split(['?', '#']).next().unwrap_or_default();
+    format!("{scheme}{}", rest.rsplit('@').next().unwrap_or_default())
 }
 
 /// Status and text of a path at a broker's port for operators: `HOST:PORT`, or `https://HOST:PORT`.
@@ -73,4 +84,17 @@ fn agent(at_most: Duration, has_to_succeed: bool) -> Result<ureq::Agent, String>
         .proxy(None)
         .timeout_global(Some(at_most));
     Ok(config.build().new_agent())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_error_omits_the_credentials_in_a_url() {
+        let url = "gopher://user:hunter2@127.0.0.1:1/keys?key=hunter2";
+        assert_eq!(redact_url(url), "gopher://127.0.0.1:1/keys");
+        let error = keys(url).unwrap_err();
+        assert!(!error.contains("hunter2"), "{error}");
+    }
 }

@@ -182,7 +182,7 @@ mod tests {
 
     #[test]
     fn a_changed_entry_holds_from_the_next_question_on() {
-        let mut judge = Judge::new(Principal::user("alice"), HOST);
+        let mut judge = Judge::new(Principal::user("alice").unwrap(), HOST);
         let (rules, mut acls) = (Rules::default(), Acls::default());
         assert!(!reads(&mut judge, 0, &rules, &acls, "t"));
         acls.insert(&allows("User:alice"));
@@ -196,9 +196,9 @@ mod tests {
         let mut rules = Rules::default();
         rules.super_users.insert("User:root".to_owned());
         let acls = Acls::default();
-        let mut root = Judge::new(Principal::user("root"), HOST);
+        let mut root = Judge::new(Principal::user("root").unwrap(), HOST);
         assert!(reads(&mut root, 0, &rules, &acls, "t"));
-        let mut alice = Judge::new(Principal::user("alice"), HOST);
+        let mut alice = Judge::new(Principal::user("alice").unwrap(), HOST);
         assert!(!reads(&mut alice, 0, &rules, &acls, "t"));
         rules.allow_unspoken = true;
         assert!(reads(&mut alice, 1, &rules, &acls, "t"));
@@ -213,16 +213,16 @@ mod tests {
         acls.insert(&allows("Role:readers"));
         let reads =
             |principal: Principal| reads(&mut Judge::new(principal, HOST), 0, &rules, &acls, "t");
-        assert!(reads(Principal::user("alice")));
-        assert!(!reads(Principal::user("bob")));
-        let mut bob = Principal::user("bob");
+        assert!(reads(Principal::user("alice").unwrap()));
+        assert!(!reads(Principal::user("bob").unwrap()));
+        let mut bob = Principal::user("bob").unwrap();
         bob.groups = Arc::from([Arc::from("Group:devs")]);
         assert!(reads(bob));
     }
 
     #[test]
     fn what_is_remembered_is_bounded() {
-        let mut judge = Judge::new(Principal::user("alice"), HOST);
+        let mut judge = Judge::new(Principal::user("alice").unwrap(), HOST);
         let (rules, acls) = (Rules::default(), Acls::default());
         for n in 0..10_000 {
             assert!(!reads(&mut judge, 0, &rules, &acls, &format!("{n:0>249}")));

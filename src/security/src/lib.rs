@@ -8,6 +8,7 @@
 //! Invariants: secrets are compared in constant time; no secret is in a `Debug` or an error; an unknown user is
 //! answered like a wrong password.
 
+mod account;
 mod acl;
 mod acls;
 mod judge;
@@ -24,6 +25,7 @@ mod keystore;
 pub mod oauth;
 pub mod tls;
 
+pub use account::{Account, Decoy};
 pub use acl::{
     Acl, AclFilter, Is, NamePattern, Numbered, Operation, Permission, ResourceType, Wanted,
 };

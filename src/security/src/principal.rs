@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use crate::acl::ANY_NAME;
+
 /// The name of whoever does not say who they are.
 pub const ANONYMOUS: &str = "ANONYMOUS";
 
@@ -21,18 +23,27 @@ pub struct Principal {
 const USER: &str = "User:";
 
 impl Principal {
-    /// A user.
-    pub fn user(name: &str) -> Self {
+    /// Creates `User:NAME`. Returns `None` for an empty name and for `*`, which in an ACL means every user.
+    pub fn user(name: &str) -> Option<Self> {
+        (!name.is_empty() && name != ANY_NAME).then(|| Self::named(name))
+    }
+
+    /// Parses `User:NAME`. Returns `None` for other principal types, and where [`Principal::user`] does.
+    pub fn parse(full: &str) -> Option<Self> {
+        Self::user(full.strip_prefix(USER)?)
+    }
+
+    /// Returns the principal of unauthenticated connections.
+    pub fn anonymous() -> Self {
+        Self::named(ANONYMOUS)
+    }
+
+    fn named(name: &str) -> Self {
         Self {
             full: Arc::from(format!("{USER}{name}")),
             groups: Arc::from([]),
             by_token: false,
         }
-    }
-
-    /// Whoever does not say who they are.
-    pub fn anonymous() -> Self {
-        Self::user(ANONYMOUS)
     }
 
     /// Whether nobody knows who it is.
@@ -63,4 +74,18 @@ pub fn roles_of(principal: &Principal, roles: &BTreeMap<String, Vec<String>>) ->
             .then(|| Arc::from(format!("Role:{name}")))
     };
     roles.iter().filter_map(has).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_principal_is_never_empty_a_wildcard_or_of_another_type() {
+        for invalid in ["", "User:", "User:*", "alice", "Group:devs", "Role:admins"] {
+            assert_eq!(Principal::parse(invalid), None, "{invalid}");
+        }
+        let user = Principal::user("Role:admins").unwrap();
+        assert_eq!(&**user.full(), "User:Role:admins");
+    }
 }

@@ -12,6 +12,8 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use ring::{digest, hmac, pbkdf2};
 use subtle::ConstantTimeEq as _;
 
+use crate::account::Account;
+use crate::principal::Principal;
 use crate::random_bytes;
 
 /// Fewer are refused, as in Kafka.
@@ -60,7 +62,7 @@ impl Scram {
         Self::ALL.into_iter().find(|one| one.name() == name)
     }
 
-    fn hmac(self, key: &[u8], data: &[u8]) -> hmac::Tag {
+    pub(crate) fn hmac(self, key: &[u8], data: &[u8]) -> hmac::Tag {
         let algorithm = match self {
             Self::Sha256 => hmac::HMAC_SHA256,
             Self::Sha512 => hmac::HMAC_SHA512,
@@ -152,32 +154,6 @@ impl Credential {
     pub fn with_salt(mechanism: Scram, password: &str, salt: &[u8], iterations: i32) -> Self {
         let salted = mechanism.salted(password.as_bytes(), salt, iterations.unsigned_abs());
         Self::from_salted(mechanism, salt, &salted, iterations)
-    }
-
-    /// What somebody is answered who is not there: the same salt each time, of that shape, and keys that no password
-    /// has. `secret` is the cluster's own.
-    pub fn of_nobody(mechanism: Scram, name: &str, secret: &[u8], shape: &Shape) -> Self {
-        const LETTERS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
-        let mut salt = Vec::new();
-        while salt.len() < shape.salt_bytes {
-            let more = [name.as_bytes(), &salt].concat();
-            salt.extend_from_slice(mechanism.hmac(secret, &more).as_ref());
-        }
-        salt.truncate(shape.salt_bytes);
-        if shape.has_letters {
-            for byte in &mut salt {
-                *byte = LETTERS
-                    .get(usize::from(*byte) % LETTERS.len())
-                    .copied()
-                    .unwrap_or(b'0');
-            }
-        }
-        Self {
-            salt: Arc::from(salt),
-            stored_key: Arc::from(mechanism.hmac(secret, b"nobody").as_ref()),
-            server_key: Arc::from(mechanism.hmac(secret, b"no server").as_ref()),
-            iterations: shape.iterations,
-        }
     }
 
     /// What anybody sees of it who wants to log in with it.
@@ -281,7 +257,10 @@ impl ClientFirst {
             }
         }
         Ok(Self {
-            by_token: parts.any(|part| part.eq_ignore_ascii_case("tokenauth=true")),
+            by_token: parts
+                .filter_map(|part| part.strip_prefix("tokenauth="))
+                .next_back()
+                .is_some_and(|value| value.eq_ignore_ascii_case("true")),
             header: format!("n,{wanted},"),
             nonce: nonce.to_owned(),
             bare: bare.to_owned(),
@@ -293,7 +272,7 @@ impl ClientFirst {
 /// A server's side, once it knows who wants to log in.
 pub struct ServerExchange {
     mechanism: Scram,
-    credential: Credential,
+    account: Account,
     first: ClientFirst,
     nonce: String,
 }
@@ -306,11 +285,11 @@ impl fmt::Debug for ServerExchange {
 
 impl ServerExchange {
     /// Begins with the client's first message.
-    pub fn new(mechanism: Scram, first: ClientFirst, credential: Credential) -> Self {
+    pub fn new(mechanism: Scram, first: ClientFirst, account: Account) -> Self {
         let nonce = format!("{}{}", first.nonce, fresh_nonce());
         Self {
             mechanism,
-            credential,
+            account,
             first,
             nonce,
         }
@@ -323,15 +302,15 @@ impl ServerExchange {
 
     /// What the client is sent next.
     pub fn challenge(&self) -> String {
-        let salt = BASE64.encode(&self.credential.salt);
-        format!("r={},s={salt},i={}", self.nonce, self.credential.iterations)
+        let (salt, iterations) = self.account.salt_and_iterations();
+        format!("r={},s={},i={iterations}", self.nonce, BASE64.encode(salt))
     }
 
-    /// Looks at the client's proof. What it is sent last, if it knows the password.
+    /// Verifies the client's proof. Returns the authenticated principal and the server-final message.
     ///
     /// # Errors
-    /// It does not.
-    pub fn finish(&self, message: &[u8]) -> Result<String, ScramError> {
+    /// The message is malformed, the proof is wrong, or the account is unknown.
+    pub fn finish(&self, message: &[u8]) -> Result<(Principal, String), ScramError> {
         let message = text(message)?;
         let (without_proof, proof) = message.rsplit_once(",p=").ok_or(ScramError::Malformed)?;
         let mut parts = without_proof.split(',');
@@ -343,22 +322,22 @@ impl ServerExchange {
             return Err(ScramError::Refused);
         }
         let said = format!("{},{},{without_proof}", self.first.bare, self.challenge());
-        let signature = self
-            .mechanism
-            .hmac(&self.credential.stored_key, said.as_bytes());
+        // An unknown account takes the same steps, so that timing does not reveal it.
+        let expected_key = self.account.stored_key(self.mechanism);
+        let signature = self.mechanism.hmac(expected_key, said.as_bytes());
         let mut client_key = decoded(proof)?;
         if client_key.len() != signature.as_ref().len() {
             return Err(ScramError::Refused);
         }
         mix(&mut client_key, signature.as_ref());
         let stored_key = self.mechanism.digest(&client_key);
-        if !bool::from(stored_key.as_ref().ct_eq(&self.credential.stored_key)) {
+        let matches = bool::from(stored_key.as_ref().ct_eq(expected_key));
+        let (true, Account::Known(principal, credential)) = (matches, &self.account) else {
             return Err(ScramError::Refused);
-        }
-        let proof = self
-            .mechanism
-            .hmac(&self.credential.server_key, said.as_bytes());
-        Ok(format!("v={}", BASE64.encode(proof.as_ref())))
+        };
+        let proof = self.mechanism.hmac(&credential.server_key, said.as_bytes());
+        let last = format!("v={}", BASE64.encode(proof.as_ref()));
+        Ok((principal.clone(), last))
     }
 }
 
@@ -455,24 +434,29 @@ impl ClientExchange {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::account::Decoy;
 
-    fn login(mechanism: Scram, credential: Credential, password: &str) -> Result<(), ScramError> {
+    fn known(credential: &Credential) -> Account {
+        Account::Known(Principal::user("user").unwrap(), credential.clone())
+    }
+
+    fn login(mechanism: Scram, account: Account, password: &str) -> Result<(), ScramError> {
         let mut client = ClientExchange::new(mechanism, "a=b,c", password, false);
         let first = ClientFirst::parse(client.first().as_bytes())?;
         assert_eq!((&*first.name, first.by_token), ("a=b,c", false));
-        let server = ServerExchange::new(mechanism, first, credential);
+        let server = ServerExchange::new(mechanism, first, account);
         let proof = client.prove(server.challenge().as_bytes())?;
-        client.finish(server.finish(proof.as_bytes())?.as_bytes())
+        client.finish(server.finish(proof.as_bytes())?.1.as_bytes())
     }
 
     #[test]
     fn who_knows_the_password_gets_in_and_nobody_else() {
         for mechanism in Scram::ALL {
             let credential = Credential::of(mechanism, "secret", ITERATIONS_MIN);
-            assert_eq!(login(mechanism, credential.clone(), "secret"), Ok(()));
+            assert_eq!(login(mechanism, known(&credential), "secret"), Ok(()));
             let refused = Err(ScramError::Refused);
-            assert_eq!(login(mechanism, credential.clone(), "Secret"), refused);
-            let nobody = Credential::of_nobody(mechanism, "x", b"ours", &Shape::default());
+            assert_eq!(login(mechanism, known(&credential), "Secret"), refused);
+            let nobody = Account::Unknown(Decoy::new(mechanism, "x", b"ours", &Shape::default()));
             assert_eq!(login(mechanism, nobody, "secret"), refused);
             assert!(credential.is_of(mechanism, "secret"));
             assert!(!credential.is_of(mechanism, ""));
@@ -487,20 +471,19 @@ mod tests {
         let first = ClientFirst::parse(b"n,,n=user,r=rOprNGfwEbeRWgbNEkqO").unwrap();
         let server = ServerExchange {
             mechanism: Scram::Sha256,
-            credential,
+            account: known(&credential),
             nonce: "rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0".to_owned(),
             first,
         };
         let last = b"c=biws,r=rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0,\
                      p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ=";
         let proof = "v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=";
-        assert_eq!(server.finish(last).as_deref(), Ok(proof));
+        assert_eq!(server.finish(last).unwrap().1, proof);
     }
 
     #[test]
     fn the_same_stranger_has_the_same_salt_each_time() {
-        let salt =
-            |name| Credential::of_nobody(Scram::Sha512, name, b"ours", &Shape::default()).salt;
+        let salt = |name| Decoy::new(Scram::Sha512, name, b"ours", &Shape::default()).salt;
         assert_eq!(salt("eve"), salt("eve"));
         assert_ne!(salt("eve"), salt("mallory"));
         assert_eq!(

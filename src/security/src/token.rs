@@ -6,6 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use ring::hmac;
 
+use crate::account::Decoy;
 use crate::scram::{Credential, ITERATIONS_MIN, Scram};
 
 /// What is kept of a token. Its HMAC, which is what its holder knows, is made of its id and the cluster's secret.
@@ -37,9 +38,18 @@ impl Token {
     /// What logs in with it. Takes a millisecond or more.
     pub fn credential(id: &str, secret: &str, mechanism: Scram) -> Credential {
         let password = BASE64.encode(Self::hmac(id, secret));
-        let salt = Self::hmac(&format!("salt of {id}"), secret);
-        let (salt, _) = salt.split_at(24);
-        Credential::with_salt(mechanism, &password, salt, ITERATIONS_MIN)
+        let Decoy { salt, iterations } = Self::decoy(id, secret);
+        Credential::with_salt(mechanism, &password, &salt, iterations)
+    }
+
+    /// Returns the salt and iteration count that a token with this id has, whether or not it exists.
+    pub fn decoy(id: &str, secret: &str) -> Decoy {
+        let mut salt = Self::hmac(&format!("salt of {id}"), secret);
+        salt.truncate(24);
+        Decoy {
+            salt: Arc::from(salt),
+            iterations: ITERATIONS_MIN,
+        }
     }
 
     /// Whether its time is up.

@@ -156,11 +156,23 @@ pub(crate) const REQUEST_QUOTA_WAIT_MAX: Duration = Duration::from_secs(1);
 /// How often the audit log is written.
 pub(crate) const AUDIT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Reads and writes that were allowed are written every so many times: each minute.
-pub(crate) const AUDIT_USES_EVERY: u64 = 60;
+/// How often the audit log summarizes allowed reads and writes.
+pub(crate) const AUDIT_ACCESS_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Different deeds that a shard notes between two writes, in each of its two tables. More are dropped, and counted.
-pub(crate) const AUDIT_DEEDS_MAX: usize = 10_000;
+/// Distinct successful events of one category that a shard holds between two writes. The excess is counted.
+pub(crate) const AUDIT_SUCCESSES_MAX: usize = 10_000;
+
+/// The same for denials, and for failed authentications.
+pub(crate) const AUDIT_FAILURES_MAX: usize = 2_000;
+
+/// The share of [`AUDIT_FAILURES_MAX`] for one user at one address, so that one client cannot hide the others.
+pub(crate) const AUDIT_FAILURES_PER_CLIENT_MAX: usize = 500;
+
+/// Unwritten changes of a shard at which further administrative requests wait for the audit log.
+pub(crate) const AUDIT_CHANGES_MAX: usize = 1_000;
+
+/// How long the response to an administrative request waits for its changes to be written to the audit log.
+pub(crate) const AUDIT_WRITE_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// How often operators are told that somebody did not come in.
 pub(crate) const MISTAKES_TOLD_EVERY: Duration = Duration::from_secs(1);

@@ -27,9 +27,7 @@ use crate::gate::Gate;
 use crate::hand_out::HandOut;
 use crate::identity::Identity;
 use crate::latency_target;
-use crate::limits::{
-    AUDIT_STOP_MAX, DRAIN_GATE_MAX, DRAIN_MAX, MESH_CAPACITY, STORAGE_SHUTDOWN_MAX,
-};
+use crate::limits::{DRAIN_GATE_MAX, DRAIN_MAX, MESH_CAPACITY, STORAGE_SHUTDOWN_MAX};
 use crate::memory::MemoryPlan;
 use crate::seats::{Seat, Seats, Turned};
 use crate::security::{AuditSink, Entrance, upkeep};
@@ -409,10 +407,7 @@ impl Node {
             // All have the same.
             servers.of_all.registry.drain(DRAIN_MAX).await;
             if let Some(audit) = &servers.of_all.guard.audit {
-                let flushed = audit.flush(&servers.of_all.broker, true);
-                if timeout(AUDIT_STOP_MAX, flushed).await.is_err() {
-                    tracing::error!("the last entries of the audit log were not written in time");
-                }
+                audit.close(&servers.of_all.broker).await;
             }
         }
         // Another shard's connections may still wait for this shard's storage.

@@ -23,7 +23,7 @@ use crate::connection::{
 };
 use crate::handlers::{self, sasl_authenticate};
 use crate::limits::LOGIN_MAX;
-use crate::security::{Access, Login, Usage};
+use crate::security::{Access, Login, Recorder, Usage};
 use crate::shard::Shard;
 use crate::stages::Stages;
 use crate::whose::{EXPLAINED_CLIENT, Whose};
@@ -260,8 +260,12 @@ impl Router {
             return context.reply(handlers::api_versions::unsupported(header), None);
         }
         let lags = || self.transport.lags();
+        let recorder = Recorder::begin(&self.shard, context, &body).await;
         large.turn(&self.shard, context, &body, lags()).await;
         let mut response = dispatch(&self.shard, context, body).await;
+        if let Some(recorder) = recorder {
+            recorder.finish(&response).await;
+        }
         stages.stamp_done();
         match context.hold_up(&self.shard, None) {
             0 => {}

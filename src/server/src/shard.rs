@@ -26,7 +26,9 @@ use crate::registry::Registry;
 use crate::request_memory::RequestMemory;
 use crate::router::{Router, Session};
 use crate::seats::Seat;
-use crate::security::{Access, Act, Audit, Entrance, HandshakeError, Handshakes, Login, Tls};
+use crate::security::{
+    Access, Action, Audit, Entrance, Event, HandshakeError, Handshakes, Login, Tls,
+};
 
 /// A listener as one shard has it.
 #[derive(Clone)]
@@ -51,15 +53,17 @@ pub(crate) struct Guard {
     pub(crate) entrances: Vec<Arc<Entrance>>,
     handshakes: Rc<Handshakes>,
     logins: Semaphore,
-    /// When operators were told last that nobody came in.
+    /// When a failed authentication was last logged as a warning.
     told_at: Cell<Option<Instant>>,
 }
 
 impl Guard {
     pub(crate) fn new(program: &Program) -> Self {
         let audit = program.audit.clone();
+        let token_secret = program.config.security.token_secret.clone();
         Self {
-            token_secret: program.config.security.token_secret.clone(),
+            // As in Kafka, an empty secret disables tokens: anyone could compute their HMACs.
+            token_secret: token_secret.filter(|secret| !secret.0.is_empty()),
             console: program.config.security.console.clone(),
             buckets: Arc::clone(&program.buckets),
             audit: audit.map(|sink| Rc::new(Audit::new(sink))),
@@ -91,9 +95,9 @@ impl Guard {
         let peer = peer.map(tracing::field::display);
         if self.told_at.get().is_none_or(is_due) {
             self.told_at.set(Some(now()));
-            tracing::warn!(peer, listener, "nobody came in: {why}");
+            tracing::warn!(peer, listener, error = %why, "authentication failed");
         } else {
-            tracing::debug!(peer, listener, "nobody came in: {why}");
+            tracing::debug!(peer, listener, error = %why, "authentication failed");
         }
     }
 }
@@ -176,7 +180,7 @@ impl Shard {
         let answers = censuses.partitions.answer(shard, partitions);
         tailwater_shards::spawn("census", answers).detach();
         if let Some(audit) = &self.guard.audit {
-            let writing = Rc::clone(audit).keep_writing(self.broker.clone());
+            let writing = Rc::clone(audit).run(self.broker.clone());
             tailwater_shards::spawn("audit log", writing).detach();
         }
         let pressure = Pressure {
@@ -214,7 +218,7 @@ impl Shard {
                 Err(error) => {
                     count(Counter::FailedHandshakes);
                     if !matches!(error, HandshakeError::Gone) {
-                        shard.guard.tell(peer, &shard.entrance.name, &error);
+                        shard.report_failed_handshake(peer, address, &error);
                     }
                     return;
                 }
@@ -222,7 +226,7 @@ impl Shard {
             let transport = Rc::new(transport);
             let access = Access::new(principal, address);
             if let Some(audit) = shard.guard.audit.as_ref().filter(|_| access.is_known()) {
-                access.note(audit, Act::Login("TLS"), "", true);
+                access.audit(audit, Action::Authenticate("TLS", None), "", true);
             }
             let session = Session::new(
                 Rc::clone(&control),
@@ -243,6 +247,25 @@ impl Shard {
             }
         };
         tailwater_shards::spawn_for(user(address), "connection", connection).detach();
+    }
+
+    /// Logs and audits a failed TLS handshake.
+    fn report_failed_handshake(
+        &self,
+        peer: Option<SocketAddr>,
+        host: IpAddr,
+        error: &HandshakeError,
+    ) {
+        self.guard.tell(peer, &self.entrance.name, error);
+        if let Some(audit) = &self.guard.audit {
+            audit.record(&Event {
+                user: "",
+                host,
+                action: Action::Authenticate("TLS", Some("the TLS handshake failed")),
+                name: "",
+                succeeded: false,
+            });
+        }
     }
 
     /// Encrypts a connection if it is to be: who is at its other end, as far as that can be told now.

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use rpds::RedBlackTreeMapSync as Map;
 use tailwater_security::{
-    Acl, Acls, Credential, Entity, EntityName, NamePattern, Numbered, Operation, Permission,
-    QuotaKey, QuotaTable, ResourceType, Scram, Shape, Token,
+    Account, Acl, Acls, Credential, Decoy, Entity, EntityName, NamePattern, Numbered, Operation,
+    Permission, Principal, QuotaKey, QuotaTable, ResourceType, Scram, Shape, Token,
 };
 
 use crate::BrokerError;
@@ -76,12 +76,11 @@ pub(crate) enum SecurityChange {
 }
 
 impl Security {
-    /// What a user logs in with; for one who is not there, what nobody can log in with, and who looks cannot
-    /// tell from it.
-    pub fn credential(&self, user: &str, mechanism: Scram) -> Credential {
-        let key = (Arc::from(user), mechanism);
-        if let Some(credential) = self.credentials.get(&key) {
-            return credential.clone();
+    /// Looks up the account of a user. An unknown user gets a decoy that resembles the existing credentials.
+    pub fn account(&self, user: &str, mechanism: Scram) -> Account {
+        let credential = self.credentials.get(&(Arc::from(user), mechanism));
+        if let (Some(principal), Some(credential)) = (Principal::user(user), credential) {
+            return Account::Known(principal, credential.clone());
         }
         // It looks like one of those that there are, and always like the same.
         let shapes: Vec<&Shape> = self
@@ -90,7 +89,7 @@ impl Security {
             .filter(|(of, _)| *of == mechanism)
             .map(|(_, shape)| shape)
             .collect();
-        let pick = Credential::of_nobody(mechanism, user, &self.secret, &Shape::default());
+        let pick = Decoy::new(mechanism, user, &self.secret, &Shape::default());
         let pick = pick
             .salt
             .iter()
@@ -100,7 +99,7 @@ impl Security {
             .copied()
             .copied()
             .unwrap_or_default();
-        Credential::of_nobody(mechanism, user, &self.secret, &shape)
+        Account::Unknown(Decoy::new(mechanism, user, &self.secret, &shape))
     }
 
     /// By which mechanisms of passwords somebody can log in.
@@ -413,13 +412,12 @@ mod tests {
     fn a_stranger_cannot_be_told_from_a_user_by_what_they_are_sent() {
         let mut security = Security::default();
         all_kinds().iter().for_each(|change| security.apply(change));
-        let own = security.credential("alice", Scram::Sha256);
-        let stranger = security.credential("eve", Scram::Sha256);
-        assert_eq!(own.salt.len(), stranger.salt.len());
-        assert_eq!(own.iterations, stranger.iterations);
-        assert_eq!(
-            stranger.salt,
-            security.credential("eve", Scram::Sha256).salt
-        );
+        let accounts = ["alice", "eve"].map(|user| security.account(user, Scram::Sha256));
+        let [Account::Known(_, own), Account::Unknown(decoy)] = &accounts else {
+            panic!("{accounts:?}");
+        };
+        assert_eq!(own.salt.len(), decoy.salt.len());
+        assert_eq!(own.iterations, decoy.iterations);
+        assert_eq!(accounts[1], security.account("eve", Scram::Sha256));
     }
 }

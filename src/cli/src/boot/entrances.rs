@@ -327,18 +327,27 @@ fn oauth(own: &Own<'_>) -> Result<OAuth, SettingsError> {
         "sasl.oauthbearer.jwks.endpoint.refresh.ms",
         3_600_000,
     )?;
+    let skew_s = own.number("OAUTHBEARER", "sasl.oauthbearer.clock.skew.seconds", 30)?;
+    let mut expected = Expected {
+        issuer: text("expected.issuer").map(str::to_owned),
+        audience: items(text("expected.audience").unwrap_or_default())
+            .map(str::to_owned)
+            .collect(),
+        clock_skew_ms: skew_s.saturating_mul(1000),
+        name_claim: text("sub.claim.name").unwrap_or("sub").to_owned(),
+        scope_claim: text("scope.claim.name").unwrap_or("scope").to_owned(),
+        groups_claim: text("groups.claim.name").unwrap_or("groups").to_owned(),
+        required_scopes: Vec::new(),
+        allow_unsigned,
+    };
+    if allow_unsigned {
+        let jaas = own.of_mechanism("OAUTHBEARER", "sasl.jaas.config");
+        super::unsecured_validator::configure(&mut expected, jaas.unwrap_or_default())
+            .map_err(|why| own.refuse("oauthbearer.sasl.jaas.config", why))?;
+    }
     Ok(OAuth {
-        expected: Expected {
-            issuer: text("expected.issuer").map(str::to_owned),
-            audience: items(text("expected.audience").unwrap_or_default())
-                .map(str::to_owned)
-                .collect(),
-            clock_skew_s: own.number("OAUTHBEARER", "sasl.oauthbearer.clock.skew.seconds", 30)?,
-            name_claim: text("sub.claim.name").unwrap_or("sub").to_owned(),
-            groups_claim: text("groups.claim.name").unwrap_or("groups").to_owned(),
-            allow_unsigned,
-        },
-        keys_url,
+        expected,
+        keys_url: keys_url.filter(|_| !allow_unsigned),
         keys_refresh: Duration::from_millis(refresh_ms.max(1_000)),
     })
 }

@@ -4,6 +4,7 @@
 mod entrances;
 mod from_kafka;
 mod listeners;
+mod unsecured_validator;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;

@@ -9,6 +9,7 @@ use tailwater_client::block_on;
 
 use super::operators::Operators;
 use super::output::Question;
+use crate::escape::notice;
 
 /// See the module.
 #[derive(Debug, Args)]
@@ -99,7 +100,7 @@ impl Bundle {
         let text = serde_json::to_string_pretty(&bundle)? + "\n";
         std::fs::write(&self.output, text).with_context(|| self.output.display().to_string())?;
         let output = self.output.display();
-        eprintln!(
+        notice!(
             "written to {output}: names of topics, groups and clients, no records and no secrets"
         );
         Ok(())

@@ -100,7 +100,12 @@ impl Check {
         let word = ["OK", "WARNING", "CRITICAL", "UNKNOWN"][usize::from(code)];
         let said = match output.is_chosen() {
             true => output.print(&COLUMNS, vec![vec![word.into(), line.into()]]),
-            false => writeln!(std::io::stdout(), "{word} - {line}").map_err(Into::into),
+            false => writeln!(
+                std::io::stdout(),
+                "{word} - {}",
+                crate::escape::one_line(&line)
+            )
+            .map_err(Into::into),
         };
         if said.is_ok() { code } else { UNKNOWN }
     }

@@ -11,6 +11,7 @@ use tailwater_client::{Client, Thread, block_on};
 
 use super::Usage;
 use super::target::{Blocking, Target};
+use super::terminal::is_shell_word;
 
 /// The variable by which a shell asks.
 const ASKED_BY: &str = "COMPLETE";
@@ -41,7 +42,8 @@ pub(crate) fn complete(command: fn() -> clap::Command) {
     CompleteEnv::with_factory(command).var(ASKED_BY).complete();
 }
 
-/// Names that a cluster knows, or none where it does not answer at once.
+/// Returns the names in the cluster that are safe to insert into a command line, or none if it does not respond
+/// quickly. Any client can choose a group's name, and bash inserts candidates unquoted.
 fn known(current: &OsStr, names: fn(&mut Blocking) -> Vec<String>) -> Vec<CompletionCandidate> {
     let Some(current) = current.to_str() else {
         return Vec::new();
@@ -55,7 +57,7 @@ fn known(current: &OsStr, names: fn(&mut Blocking) -> Vec<String>) -> Vec<Comple
         return Vec::new();
     };
     let names = names(&mut client).into_iter();
-    let names = names.filter(|name| name.starts_with(current));
+    let names = names.filter(|name| name.starts_with(current) && is_shell_word(name));
     names.map(CompletionCandidate::new).collect()
 }
 

@@ -20,6 +20,7 @@ use super::output::{Column, Question};
 use super::plan::Execute;
 use super::reading::Reading;
 use super::target::{Blocking, Target};
+use super::terminal::{TerminalSafe, shell_word};
 use super::{TOPIC_UNKNOWN, completions, json};
 
 #[derive(Debug, Args)]
@@ -81,10 +82,18 @@ fn written(
     let is_file = |path: &&Path| path.metadata().map_or(true, |there| there.is_file());
     let path = path.filter(|path| path.as_os_str() != "-");
     let Some(path) = path.filter(is_file) else {
-        let mut out: BufWriter<Box<dyn Write>> = BufWriter::new(match path {
-            Some(path) => Box::new(OpenOptions::new().write(true).open(path)?),
-            None => Box::new(std::io::stdout().lock()),
-        });
+        let (out, is_terminal): (Box<dyn Write>, _) = match path {
+            Some(path) => {
+                let device = OpenOptions::new().write(true).open(path)?;
+                let is_terminal = device.is_terminal();
+                (Box::new(device), is_terminal)
+            }
+            None => (
+                Box::new(std::io::stdout().lock()),
+                std::io::stdout().is_terminal(),
+            ),
+        };
+        let mut out = TerminalSafe::new(BufWriter::new(out), is_terminal);
         fill(&mut out)?;
         return Ok(out.flush()?);
     };
@@ -128,14 +137,14 @@ impl Progress {
     fn add(&mut self) {
         self.records += 1;
         if self.is_watched && self.told.elapsed() > Self::EVERY {
-            eprint!("\r{} records", self.records);
+            let _ = write!(std::io::stderr(), "\r{} records", self.records);
             self.told = Instant::now();
         }
     }
 
     fn end(self) {
         if self.is_watched {
-            eprintln!("\r{} records", self.records);
+            let _ = writeln!(std::io::stderr(), "\r{} records", self.records);
         }
     }
 }
@@ -235,10 +244,10 @@ impl Import {
             .partitions
             .and_then(|count| usize::try_from(count).ok());
         if let Some(needed) = needed.filter(|needed| *needed > count) {
-            let (name, more) = (&topic.name, needed - count);
+            let (name, word, more) = (&topic.name, shell_word(&topic.name), needed - count);
             anyhow::bail!(
                 "{name} has {count} partitions, and the records were in {needed}: \
-                 `tailwater topics add-partitions {name} {more}` comes first"
+                 `tailwater topics add-partitions {word} {more}` comes first"
             );
         }
         Ok(Some(count))

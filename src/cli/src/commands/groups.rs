@@ -14,6 +14,7 @@ use super::output::{Column, Question};
 use super::plan::Execute;
 use super::target::Blocking;
 use super::{Usage, completions};
+use crate::escape::notice;
 
 /// What to do with groups.
 #[derive(Debug, Subcommand)]
@@ -297,7 +298,7 @@ impl Reset {
             });
             let members: Vec<String> = members.collect();
             let (group, members) = (&self.group, members.join(", "));
-            eprintln!("group {group} has members, who have to stop first: {members}");
+            notice!("group {group} has members, who have to stop first: {members}");
         }
     }
 }

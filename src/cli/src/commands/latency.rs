@@ -10,6 +10,7 @@ use super::Usage;
 use super::operators::{Operators, duration, longest};
 use super::output::{Column, Output};
 use super::target::Target;
+use crate::escape::notice;
 
 /// See the module.
 #[derive(Debug, Args)]
@@ -154,7 +155,7 @@ impl Latency {
             None => "all since the start".to_owned(),
         };
         let edge = |name: &str| duration(at[name].as_u64().unwrap_or(0));
-        eprintln!(
+        notice!(
             "{} requests, {since}; p{percentile} is {} to {}",
             requests,
             edge("from"),

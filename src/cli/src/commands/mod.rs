@@ -4,6 +4,9 @@
 //! done, 1 refused or a problem found, 2 wrong usage, 3 no answer in time; who is interrupted ends by the
 //! signal, which shells show as 130.
 
+// Commands print text from brokers and other clients: use `notice!` and `TerminalSafe`, which escape it.
+#![deny(clippy::print_stdout, clippy::print_stderr)]
+
 mod acls;
 mod bundle;
 mod check;
@@ -29,6 +32,7 @@ mod reading;
 mod shadow;
 mod shell;
 mod target;
+mod terminal;
 mod times;
 mod tokens;
 mod top;
@@ -40,10 +44,13 @@ use std::io::ErrorKind;
 use clap::Subcommand;
 use tailwater_client::Error;
 
+use crate::escape::notice;
+
 pub(crate) use check::UNKNOWN;
 pub(crate) use completions::complete;
 pub(crate) use orders::keep_ordering;
 pub(crate) use shadow::Source;
+pub(crate) use terminal::shell_word;
 
 /// Kafka's code for a topic that is not there.
 const TOPIC_UNKNOWN: i16 = 3;
@@ -180,20 +187,21 @@ pub(crate) fn run(command: &Command) -> u8 {
         // As `head` does: it has seen enough.
         Err(error) if is_closed_pipe(&error) => 0,
         Err(error) => {
-            eprintln!("tailwater: {error:#}{}", next_step(&error));
+            notice!("tailwater: {error:#}");
+            if let Some(step) = next_step(&error) {
+                notice!("  {step}");
+            }
             exit_code(&error)
         }
     }
 }
 
 /// What to do about it, where that is known.
-fn next_step(error: &anyhow::Error) -> String {
+fn next_step(error: &anyhow::Error) -> Option<&'static str> {
     const NO_LEADER: i16 = 5;
     const TOPIC_EXISTS: i16 = 36;
     const LOGIN_FAILED: i16 = 58;
-    let Some(error) = error.downcast_ref::<Error>() else {
-        return String::new();
-    };
+    let error = error.downcast_ref::<Error>()?;
     let step = match error {
         Error::Unreachable { .. } => {
             "`tailwater serve` starts a broker; -b HOST:PORT names another one"
@@ -215,8 +223,8 @@ fn next_step(error: &anyhow::Error) -> String {
             }
             Some(LOGIN_FAILED) => "`tailwater users add` gives a user a password",
             Some(TOPIC_EXISTS) => "`tailwater topics alter` changes it",
-            _ => return String::new(),
+            _ => return None,
         },
     };
-    format!("\n  {step}")
+    Some(step)
 }

@@ -8,6 +8,8 @@ use serde_json::Value;
 
 use super::Usage;
 use super::target::{Blocking, Target};
+use super::terminal::TerminalSafe;
+use crate::escape::is_unsafe;
 
 /// How what was asked for is printed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -154,7 +156,7 @@ impl Output {
                 lines.collect()
             }
         };
-        Ok(std::io::stdout().lock().write_all(text.as_bytes())?)
+        Ok(TerminalSafe::stdout(std::io::stdout().lock()).write_all(text.as_bytes())?)
     }
 }
 
@@ -184,7 +186,7 @@ fn shown(value: &Value) -> String {
         // A name may hold anything: no terminal is told what to do by it.
         Value::String(text) => text
             .chars()
-            .map(|c| if c.is_control() { '?' } else { c })
+            .map(|c| if is_unsafe(c) { '?' } else { c })
             .collect(),
         Value::Array(values) => {
             let values: Vec<String> = values.iter().map(shown).collect();

@@ -2,6 +2,8 @@
 
 use clap::Args;
 
+use crate::escape::notice;
+
 /// Whether to do it.
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct Execute {
@@ -14,7 +16,7 @@ impl Execute {
     /// Whether it is to be done. If not, says how.
     pub(super) fn is_meant(self) -> bool {
         if !self.execute {
-            eprintln!("nothing was changed: add --execute (-y) to do this");
+            notice!("nothing was changed: add --execute (-y) to do this");
         }
         self.execute
     }

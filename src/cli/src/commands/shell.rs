@@ -14,6 +14,7 @@ use rustyline::validate::Validator;
 use rustyline::{Context, Editor, Helper};
 
 use super::{Command, Usage};
+use crate::escape::notice;
 
 /// See the module.
 #[derive(Debug, Args)]
@@ -83,7 +84,7 @@ impl Shell {
                             return Ok(());
                         }
                         if let Err(error) = carried_out(line) {
-                            eprintln!("{error}");
+                            notice!("{error}");
                         }
                     }
                 }

@@ -12,6 +12,7 @@ use tailwater_client::{DelegationToken, block_on};
 
 use super::output::{Column, Question};
 use super::target::Target;
+use crate::escape::notice;
 
 /// What to do with tokens.
 #[derive(Debug, Subcommand)]
@@ -60,6 +61,13 @@ fn time(ms: i64) -> serde_json::Value {
 
 /// As Java's clients read it, and the commands here.
 fn settings(token: &DelegationToken, target: &Target) -> anyhow::Result<String> {
+    // The id comes from the broker, and must not add options or lines to the file.
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
+    anyhow::ensure!(
+        token.id.chars().all(is_plain),
+        "the broker returned an invalid token id: {}",
+        token.id
+    );
     let (bootstrap, others) = target.resolved()?;
     let is_login = |setting: &&String| setting.starts_with("sasl.");
     let others = others.iter().filter(|setting| !is_login(setting));
@@ -94,7 +102,7 @@ impl Create {
             }
         };
         file.write_all(settings(&token, target)?.as_bytes())?;
-        eprintln!("token {} of {}: {}", token.id, token.owner, path.display());
+        notice!("token {} of {}: {}", token.id, token.owner, path.display());
         Ok(true)
     }
 }

@@ -113,7 +113,7 @@ fn asked(name: &str) -> anyhow::Result<Secret> {
     let input = std::io::stdin();
     let mut before = None;
     if input.is_terminal() {
-        eprint!("Password of {name}: ");
+        write!(std::io::stderr(), "Password of {name}: ")?;
         std::io::stderr().flush()?;
         let shown = tcgetattr(&input)?;
         let mut hidden = shown.clone();
@@ -125,7 +125,7 @@ fn asked(name: &str) -> anyhow::Result<Secret> {
     let read = input.lock().read_line(&mut line);
     if let Some(shown) = before {
         tcsetattr(&input, OptionalActions::Now, &shown)?;
-        eprintln!();
+        writeln!(std::io::stderr())?;
     }
     read?;
     Ok(Secret(line.trim_end_matches(['\r', '\n']).to_owned()))

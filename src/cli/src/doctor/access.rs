@@ -91,14 +91,24 @@ pub(super) fn examine(asked: &Asked) -> Vec<Finding> {
 #[cfg(feature = "tools")]
 pub(super) fn passwords(client: &Path) -> Result<Finding, String> {
     use tailwater_client::security::ITERATIONS_GOOD;
+
+    use crate::commands::shell_word;
+    use crate::escape::one_line;
     const PASSWORDS: &str = "passwords";
     let all = crate::commands::credentials_of(client).map_err(|error| format!("{error:#}"))?;
     let weakest = all.iter().min_by_key(|of| of.iterations);
     Ok(match weakest {
         Some(of) if of.iterations < ITERATIONS_GOOD => Finding::advice(
             PASSWORDS,
-            format!("that of {} is hashed {} times", of.user, of.iterations),
-            format!("tailwater users add {}, which asks for a new one", of.user),
+            format!(
+                "that of {} is hashed {} times",
+                one_line(&of.user),
+                of.iterations
+            ),
+            format!(
+                "tailwater users add {}, which asks for a new one",
+                shell_word(&of.user)
+            ),
             "Who steals the data directory guesses weakly hashed ones first: a super user's opens everything.",
         ),
         _ => Finding::ok(

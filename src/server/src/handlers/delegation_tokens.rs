@@ -6,7 +6,7 @@ use tailwater_broker::error_code::{
     DELEGATION_TOKEN_AUTH_DISABLED, DELEGATION_TOKEN_AUTHORIZATION_FAILED,
     DELEGATION_TOKEN_NOT_FOUND, DELEGATION_TOKEN_REQUEST_NOT_ALLOWED, INVALID_PRINCIPAL_TYPE, NONE,
 };
-use tailwater_security::{Operation, ResourceType, Token, same_secret};
+use tailwater_security::{Operation, Principal, ResourceType, Token, roles_of, same_secret};
 use tailwater_shards::{aside, random_uuid, wall_clock_ms};
 use tailwater_wire::messages::describe_delegation_token_response::{
     DescribedDelegationToken, DescribedDelegationTokenRenewer,
@@ -22,6 +22,7 @@ use uuid::Uuid;
 use super::common::text;
 use crate::identity::kafka_uuid;
 use crate::router::RequestContext;
+use crate::security::Change;
 use crate::shard::Shard;
 
 /// From this version on an answer says who asked for a token (KIP-373).
@@ -35,6 +36,19 @@ fn may_ask(shard: &Shard, context: &RequestContext) -> bool {
     let protocol = shard.entrance.protocol;
     let is_known = protocol.logs_in || (protocol.encrypts && !principal.is_anonymous());
     is_known && !principal.by_token
+}
+
+/// Whether the requester has a role through an OAuth group. A delegation token carries no groups, so its holder
+/// would escape the DENY ACLs of that role.
+fn has_role_by_group(shard: &Shard, context: &RequestContext) -> bool {
+    let principal = context.session.access.principal();
+    let mut without_groups = principal.clone();
+    without_groups.groups = Arc::from([]);
+    let image = shard.broker.image();
+    let rules = image.settings().access.as_ref();
+    rules.is_some_and(|rules| {
+        roles_of(&principal, &rules.roles) != roles_of(&without_groups, &rules.roles)
+    })
 }
 
 /// `User:NAME` as two fields.
@@ -71,13 +85,16 @@ pub(crate) async fn create(
         .with_expiry_timestamp_ms(NO_TIME)
         .with_max_timestamp_ms(NO_TIME);
     let refused = |code| Response::CreateDelegationToken(response.clone().with_error_code(code));
-    if !may_ask(shard, context) {
+    let is_own = owner == requester;
+    if !may_ask(shard, context) || (is_own && has_role_by_group(shard, context)) {
         return refused(DELEGATION_TOKEN_REQUEST_NOT_ALLOWED);
     }
     let authorizer = context.authorizer(shard);
-    let is_own = owner == requester;
     if !is_own && !authorizer.may(Operation::CreateTokens, ResourceType::User, &owner) {
         return refused(DELEGATION_TOKEN_AUTHORIZATION_FAILED);
+    }
+    if Principal::parse(&owner).is_none() {
+        return refused(INVALID_PRINCIPAL_TYPE);
     }
     if request
         .renewers
@@ -160,11 +177,14 @@ async fn change(
     let principal = Arc::clone(context.session.access.principal().full());
     let moved = shard
         .broker
-        .move_token(id, principal, period_ms, wall_clock_ms());
-    match moved.await {
-        Ok(ends_ms) => (NONE, ends_ms),
+        .move_token(Arc::clone(&id), principal, period_ms, wall_clock_ms());
+    let (code, expiry_ms) = match moved.await {
+        Ok(expiry_ms) => (NONE, expiry_ms),
         Err(error) => (error.code(), NO_TIME),
-    }
+    };
+    let change = || Change::SetTokenExpiry { id, expiry_ms };
+    context.authorizer(shard).audit_change(code, change);
+    (code, expiry_ms)
 }
 
 pub(crate) async fn renew(

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use tailwater_broker::code_of;
 use tailwater_broker::error_code::{
     INVALID_REQUEST, INVALID_TOPIC_EXCEPTION, NONE, TOPIC_AUTHORIZATION_FAILED,
     UNKNOWN_SERVER_ERROR, UNKNOWN_TOPIC_ID, UNKNOWN_TOPIC_OR_PARTITION,
@@ -20,7 +21,7 @@ use uuid::Uuid;
 use super::common::{broker_id, leader, topic_name};
 use crate::identity::Node;
 use crate::router::RequestContext;
-use crate::security::{Authorizer, OPERATIONS_NOT_ASKED};
+use crate::security::{Authorizer, Change, OPERATIONS_NOT_ASKED};
 use crate::shard::Shard;
 
 /// Version 0 cannot say null: its empty list means all topics.
@@ -197,6 +198,10 @@ impl Asks<'_> {
                 });
             }
             let created = self.shard.broker.auto_create_topics(missing).await;
+            for (name, result) in &created {
+                let change = || Change::AutoCreateTopic(Arc::clone(name));
+                self.authorizer.audit_change(code_of(result), change);
+            }
             refusals.extend(
                 created
                     .into_iter()

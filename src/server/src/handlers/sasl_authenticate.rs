@@ -14,12 +14,15 @@ use tailwater_wire::{ApiKey, Encoded, Request, RequestHeader, Response};
 use super::common::text;
 use crate::connection::Reply;
 use crate::router::{RequestContext, encode};
-use crate::security::{Act, LoginError, Step};
+use crate::security::{Action, AuthFailure, Event, Step};
 use crate::shard::Shard;
 use crate::stages::Stages;
 
 /// The first version of SaslHandshake after which the login's messages come in requests of their own.
 const WRAPPED_FROM: i16 = 1;
+
+/// The challenge that rejects a bearer token (RFC 7628, section 3.2.2).
+const INVALID_TOKEN: &str = r#"{"status":"invalid_token"}"#;
 
 /// Stands for the header of a message that has none.
 pub(crate) const BARE: RequestHeader = RequestHeader {
@@ -66,11 +69,8 @@ fn handshake(
     let (error_code, fails) = match (sasl, &chosen) {
         (None, _) => (ILLEGAL_SASL_STATE, false),
         (Some(_), Ok(())) => (NONE, false),
-        (Some(_), Err(error)) => {
-            count(Counter::FailedLogins);
-            shard
-                .guard
-                .tell(context.session.peer(), &shard.entrance.name, error);
+        (Some(_), Err(failure)) => {
+            report_failure(shard, context, failure);
             (UNSUPPORTED_SASL_MECHANISM, true)
         }
     };
@@ -92,42 +92,69 @@ async fn authenticate(
         let response = response.with_error_code(ILLEGAL_SASL_STATE);
         return (response.with_error_message(Some(text(sentence))), false);
     }
+    let previous = session.access.principal();
     let step = session
         .login
         .step(shard, &session.access, &request.auth_bytes)
         .await;
-    match step {
-        Ok(Step::Challenge(challenge)) => (response.with_auth_bytes(challenge.into()), false),
-        Ok(Step::In(last, lifetime)) => {
-            count(Counter::Logins);
+    let message = match step {
+        Step::Challenge(challenge) => return (response.with_auth_bytes(challenge.into()), false),
+        Step::Authenticated(last, lifetime) => {
+            // A token with other groups has other permissions than those the fetch session was checked with.
+            if session.access.principal() != previous {
+                session.fetches_at.set(None);
+            }
             session.is_in();
-            note(shard, context, true);
+            report_success(shard, context);
             let lifetime_ms = i64::try_from(lifetime.as_millis()).unwrap_or(i64::MAX);
             let response = response.with_auth_bytes(last.into());
-            (response.with_session_lifetime_ms(lifetime_ms), false)
+            return (response.with_session_lifetime_ms(lifetime_ms), false);
         }
-        Err(LoginError(sentence)) => {
-            count(Counter::FailedLogins);
-            note(shard, context, false);
-            shard
-                .guard
-                .tell(session.peer(), &shard.entrance.name, &sentence);
-            // Whoever guesses passwords waits for each.
-            sleep(shard.broker.image().settings().failed_login_delay).await;
-            let response = response.with_error_code(SASL_AUTHENTICATION_FAILED);
-            (response.with_error_message(Some(text(sentence))), true)
+        // Reported now, because the client may disconnect instead of acknowledging.
+        Step::TokenRejected(failure) => {
+            report_failure(shard, context, &failure);
+            return (response.with_auth_bytes(INVALID_TOKEN.into()), false);
         }
+        Step::RejectionAcknowledged(message) => message,
+        Step::Failed(failure) => {
+            report_failure(shard, context, &failure);
+            failure.message
+        }
+    };
+    // Slows down password guessing.
+    sleep(shard.broker.image().settings().failed_login_delay).await;
+    let response = response.with_error_code(SASL_AUTHENTICATION_FAILED);
+    (response.with_error_message(Some(text(message))), true)
+}
+
+/// Counts and audits a successful authentication.
+fn report_success(shard: &Shard, context: &RequestContext) {
+    count(Counter::Logins);
+    if let Some(audit) = &shard.guard.audit {
+        let (access, attempt) = (&context.session.access, context.session.login.attempt());
+        let by_token = access.principal().by_token;
+        let token_id = if by_token { &*attempt.name } else { "" };
+        let action = Action::Authenticate(attempt.mechanism, None);
+        access.audit(audit, action, token_id, true);
     }
 }
 
-/// Has the audit log note a login, or one that failed: by its mechanism.
-fn note(shard: &Shard, context: &RequestContext, has_entered: bool) {
+/// Counts, logs and audits a failed authentication.
+fn report_failure(shard: &Shard, context: &RequestContext, failure: &AuthFailure) {
+    count(Counter::FailedLogins);
+    let (session, attempt) = (&context.session, context.session.login.attempt());
+    let error = format_args!("{} ({})", failure.message, failure.reason);
+    shard
+        .guard
+        .tell(session.peer(), &shard.entrance.name, &error);
     if let Some(audit) = &shard.guard.audit {
-        let session = &context.session;
-        let (mechanism, user) = session.login.attempt();
-        session
-            .access
-            .note(audit, Act::Login(mechanism), &user, has_entered);
+        audit.record(&Event {
+            user: &attempt.name,
+            host: session.access.host(),
+            action: Action::Authenticate(attempt.mechanism, Some(failure.reason)),
+            name: "",
+            succeeded: false,
+        });
     }
 }
 

@@ -12,7 +12,7 @@ use tailwater_security::{Judge, Operation, Principal, ResourceType};
 use tailwater_shards::{Counter, count};
 use tailwater_wire::TopicRef;
 
-use super::{Act, Audit, Deed};
+use super::{Action, Audit, Change, Event};
 use crate::apis::Api;
 use crate::router::RequestContext;
 use crate::shard::Shard;
@@ -54,14 +54,19 @@ impl Access {
         self.judge.replace(Judge::new(principal, self.host));
     }
 
-    /// Has the audit log note what its user did, or was kept from doing.
-    pub(crate) fn note(&self, audit: &Audit, act: Act, name: &str, is_allowed: bool) {
-        audit.note(&Deed {
+    /// Returns the client's address.
+    pub(crate) fn host(&self) -> IpAddr {
+        self.host
+    }
+
+    /// Records an event of this connection's principal in the audit log.
+    pub(crate) fn audit(&self, audit: &Audit, action: Action, name: &str, succeeded: bool) {
+        audit.record(&Event {
             user: self.judge.borrow().principal().name(),
             host: self.host,
-            act,
+            action,
             name,
-            is_allowed,
+            succeeded,
         });
     }
 
@@ -118,11 +123,18 @@ impl Authorizer<'_> {
             count(Counter::Denials);
         }
         if let Some(audit) = self.audit {
-            let act = Act::Use(self.context.header.api, operation, resource);
+            let action = Action::Authorize(self.context.header.api, operation, resource);
             self.context
                 .session
                 .access
-                .note(audit, act, name, is_allowed);
+                .audit(audit, action, name, is_allowed);
+        }
+    }
+
+    /// Audits a change that the response does not describe, and so [`Recorder`](super::Recorder) cannot see.
+    pub(crate) fn audit_change(&self, error_code: i16, change: impl FnOnce() -> Change) {
+        if let Some(audit) = self.audit {
+            audit.record_change(self.context, error_code, change);
         }
     }
 

@@ -191,7 +191,7 @@ impl Entrance {
             .mapping
             .name_of(&name)
             .filter(|name| name != CONSOLE_USER)?;
-        Some(Principal::user(&name))
+        Principal::user(&name)
     }
 
     /// Whether it has a certificate.
@@ -245,7 +245,9 @@ impl Entrance {
         let is_due = match *lock(&self.keys_read) {
             None => true,
             Some((read, were_read)) => {
-                let is_stale = at - read >= sasl.oauth.keys_refresh;
+                // As in Kafka, a key that is removed from a file stops working without waiting for the refresh.
+                let is_file = were_read && url.starts_with("file:");
+                let is_stale = is_file || at - read >= sasl.oauth.keys_refresh;
                 let may_try = at - read >= PROVIDER_RETRY;
                 is_stale || may_try && (!were_read || tokens.take_lacks_key())
             }

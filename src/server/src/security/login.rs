@@ -1,16 +1,18 @@
-//! One connection's login: SASL, as Kafka carries it (KIP-12, KIP-43, KIP-152, KIP-368).
+//! SASL authentication of one connection (KIP-12, KIP-43, KIP-152, KIP-368).
 //!
-//! Owns which request may come when. Before the login that is ApiVersions, SaslHandshake and SaslAuthenticate;
-//! after it anything, until the session's time is up and the client has to log in again.
+//! Before authentication, only ApiVersions, SaslHandshake and SaslAuthenticate are admitted. Afterwards any request
+//! is, until the session expires and the client has to re-authenticate.
 //!
-//! Invariants: nobody learns whether a user exists; hashing and proving is done aside, never on the shard.
+//! Invariants: no response reveals whether a user exists; no error contains a password, proof or token; hashing and
+//! signature checks run off the shard.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::time::Duration;
 
 use tailwater_security::{
-    ClientFirst, Credential, ITERATIONS_MIN, Principal, Scram, ServerExchange, Token, parse_bearer,
+    Account, ClientFirst, Credential, ITERATIONS_MIN, Principal, Scram, ServerExchange, Token,
+    parse_bearer,
 };
 use tailwater_shards::{Instant, now, wall_clock_ms};
 use tailwater_wire::ApiKey;
@@ -20,339 +22,407 @@ use crate::config::CONSOLE_USER;
 use crate::limits::LOGIN_MESSAGE_BYTES_MAX;
 use crate::shard::Shard;
 
-/// Why a login has failed, as its client is told.
+/// The longest name of a SASL mechanism (RFC 4422, section 3.1).
+const MECHANISM_CHARS_MAX: usize = 20;
+
+const MALFORMED: &str = "the SASL message is malformed";
+const INVALID_CREDENTIALS: &str = "unknown user or wrong password";
+const REVOKED: &str = "the credential was changed or revoked during the exchange";
+
+/// A request that is not allowed in the connection's authentication state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct LoginError(pub(crate) String);
+pub(crate) struct LoginError(String);
 
-/// What a message of a login leads to.
-#[derive(Debug, PartialEq, Eq)]
+/// A failed authentication.
+#[derive(Debug)]
+pub(crate) struct AuthFailure {
+    /// The message for the client.
+    pub(crate) message: String,
+    /// The cause, for the broker's log and the audit log only.
+    pub(crate) reason: &'static str,
+}
+
+/// The outcome of one SASL message.
+#[derive(Debug)]
 pub(crate) enum Step {
-    /// The client has to answer this.
+    /// The exchange continues with this message.
     Challenge(Vec<u8>),
-    /// It is in, for so long; for ever if that is zero.
-    In(Vec<u8>, Duration),
+    /// The server's last message, and the session's lifetime: zero if it has no limit.
+    Authenticated(Vec<u8>, Duration),
+    /// The bearer token is invalid. The client gets a challenge that it has to acknowledge.
+    TokenRejected(AuthFailure),
+    /// The client has acknowledged the rejection, and gets this message.
+    RejectionAcknowledged(String),
+    /// Any other failure.
+    Failed(AuthFailure),
 }
 
-/// Where a login is.
-enum LoginPhase {
-    /// There is nothing to do, or it is done.
-    In,
-    /// Nobody has said how they want to log in.
-    Out,
-    /// This way.
-    Chosen(Mechanism),
-    /// A proof of the password is due.
-    Proving(Box<ServerExchange>, Entering),
-    /// The client has been told that its token is not valid, and has to say that it has heard.
-    Refused,
+/// What is known of the latest attempt to authenticate.
+#[derive(Debug, Clone)]
+pub(crate) struct Attempt {
+    pub(crate) mechanism: &'static str,
+    /// The claimed user name or delegation token id; empty if there is none.
+    pub(crate) name: Box<str>,
 }
 
-/// Who comes in if the proof is right.
-#[derive(Clone)]
-struct Entering {
+enum Phase {
+    /// Authentication is complete, or the listener needs none.
+    Complete,
+    AwaitingHandshake,
+    AwaitingFirstMessage(Mechanism),
+    AwaitingProof(Box<ServerExchange>, CredentialSource),
+    Rejected(Mechanism),
+}
+
+/// Where the credential of a SCRAM exchange came from, so that it can be checked again when the proof arrives.
+enum CredentialSource {
+    User(Account),
+    DelegationToken(Box<str>),
+    Console,
+}
+
+/// A client that has proven its identity.
+struct Identity {
     principal: Principal,
-    /// Whether it is this broker's own console.
     is_console: bool,
-    /// When their credential ends, Unix time in ms.
-    ends_ms: Option<i64>,
+    /// When the credential expires, as Unix time in ms.
+    expires_ms: Option<i64>,
 }
 
-/// See the module.
+/// The authentication state of a connection.
 pub(crate) struct Login {
     entrance: Arc<Entrance>,
-    state: RefCell<LoginPhase>,
-    /// How the client logged in last.
+    phase: RefCell<Phase>,
+    /// The mechanism of the last successful authentication.
     mechanism: Cell<Option<Mechanism>>,
-    /// How it wants to log in now, and as whom: for the audit log.
-    wants: RefCell<(&'static str, Box<str>)>,
-    /// Messages come without a request around them, as from clients before Kafka 1.0.
+    attempt: RefCell<Attempt>,
+    /// Whether SASL messages arrive without a request header, as from clients before Kafka 1.0.
     is_bare: Cell<bool>,
     session_ends: Cell<Option<Instant>>,
 }
 
+impl Attempt {
+    fn new(mechanism: Option<Mechanism>) -> Self {
+        Self {
+            mechanism: mechanism.map_or("SASL", Mechanism::name),
+            name: Box::default(),
+        }
+    }
+}
+
 impl Login {
-    /// Of a connection that has just come in.
+    /// Creates the state of a new connection.
     pub(crate) fn new(entrance: Arc<Entrance>) -> Self {
-        let state = match entrance.sasl {
-            Some(_) => LoginPhase::Out,
-            None => LoginPhase::In,
+        let phase = match entrance.sasl {
+            Some(_) => Phase::AwaitingHandshake,
+            None => Phase::Complete,
         };
         Self {
             entrance,
-            state: RefCell::new(state),
+            phase: RefCell::new(phase),
             mechanism: Cell::new(None),
-            wants: RefCell::new(("SASL", Box::default())),
+            attempt: RefCell::new(Attempt::new(None)),
             is_bare: Cell::new(false),
             session_ends: Cell::new(None),
         }
     }
 
-    /// Whether somebody has logged in, or has not had to.
+    /// Returns whether the client has authenticated, or does not need to.
     pub(crate) fn is_in(&self) -> bool {
         self.mechanism.get().is_some() || self.entrance.sasl.is_none()
     }
 
-    /// Whether a message of an exchange is due.
+    /// Returns whether a SASL message is expected.
     pub(crate) fn is_under_way(&self) -> bool {
-        !matches!(*self.state.borrow(), LoginPhase::In | LoginPhase::Out)
+        !matches!(
+            *self.phase.borrow(),
+            Phase::Complete | Phase::AwaitingHandshake
+        )
     }
 
-    /// Whether the next frame is a message of the login and no request.
+    /// Returns whether the next frame is a SASL message without a request header.
     pub(crate) fn expects_bare_message(&self) -> bool {
         self.is_under_way() && self.is_bare.get()
     }
 
-    /// By which mechanism somebody tries to log in, and who they say they are, as far as that is known.
-    pub(crate) fn attempt(&self) -> (&'static str, Box<str>) {
-        self.wants.borrow().clone()
+    /// Returns the latest attempt, for the audit log.
+    pub(crate) fn attempt(&self) -> Attempt {
+        self.attempt.borrow().clone()
     }
 
-    /// Whether a request may come now.
+    /// Checks that a request is allowed now.
     ///
     /// # Errors
-    /// It may not, and its connection ends.
+    /// It is not, and the connection must be closed.
     pub(crate) fn admit(&self, api: ApiKey) -> Result<(), LoginError> {
-        let refuse = |why: &str| Err(LoginError(format!("{} has come {why}", api.name())));
-        match (&*self.state.borrow(), api) {
+        let reject = |why: &str| Err(LoginError(format!("{} request {why}", api.name())));
+        match (&*self.phase.borrow(), api) {
             (
-                LoginPhase::In,
+                Phase::Complete,
                 ApiKey::SaslHandshake | ApiKey::SaslAuthenticate | ApiKey::ApiVersions,
             )
-            | (LoginPhase::Out, ApiKey::SaslHandshake | ApiKey::ApiVersions)
+            | (Phase::AwaitingHandshake, ApiKey::SaslHandshake | ApiKey::ApiVersions)
             | (
-                LoginPhase::Chosen(_) | LoginPhase::Proving(..) | LoginPhase::Refused,
+                Phase::AwaitingFirstMessage(_) | Phase::AwaitingProof(..) | Phase::Rejected(_),
                 ApiKey::SaslAuthenticate,
             ) => Ok(()),
-            (LoginPhase::In, _) => match self.session_ends.get() {
-                Some(ends) if ends <= now() => refuse("after the session's time was up"),
+            (Phase::Complete, _) => match self.session_ends.get() {
+                Some(ends) if ends <= now() => reject("after the session expired"),
                 _ => Ok(()),
             },
-            _ => refuse("before the login: does the client's security.protocol fit?"),
+            _ => reject("before authentication: check the client's security.protocol"),
         }
     }
 
-    /// A client says how it wants to log in; `is_bare` if its messages come without requests around them.
+    /// Starts an exchange with the named mechanism. `is_bare` says that its messages have no request header.
     ///
     /// # Errors
-    /// Not here, or not in that way.
-    pub(crate) fn choose(&self, name: &str, is_bare: bool) -> Result<(), LoginError> {
+    /// The listener does not offer that mechanism.
+    pub(crate) fn choose(&self, name: &str, is_bare: bool) -> Result<(), AuthFailure> {
         let sasl = self.entrance.sasl.as_ref();
         let is_offered =
             |mechanism: &_| sasl.is_some_and(|sasl| sasl.mechanisms.contains(mechanism));
-        let mechanism = Mechanism::from_name(name).filter(is_offered);
-        let mechanism =
-            mechanism.ok_or_else(|| LoginError(format!("Unsupported SASL mechanism {name}")))?;
+        let mechanism = Mechanism::from_name(name);
+        self.attempt.replace(Attempt::new(mechanism));
+        let mechanism = mechanism.filter(is_offered).ok_or_else(|| AuthFailure {
+            message: format!("Unsupported SASL mechanism {name:.MECHANISM_CHARS_MAX$}"),
+            reason: "the mechanism is not in sasl.enabled.mechanisms",
+        })?;
         self.is_bare.set(is_bare);
-        self.wants.replace((mechanism.name(), Box::default()));
-        self.state.replace(LoginPhase::Chosen(mechanism));
+        self.phase.replace(Phase::AwaitingFirstMessage(mechanism));
         Ok(())
     }
 
-    /// The next message of the exchange.
-    ///
-    /// # Errors
-    /// The login has failed, and with it the connection.
-    pub(crate) async fn step(
-        &self,
-        shard: &Shard,
-        access: &Access,
-        message: &[u8],
-    ) -> Result<Step, LoginError> {
-        let state = self.state.replace(LoginPhase::Refused);
-        match state {
-            LoginPhase::Chosen(mechanism) => self.begin(shard, access, mechanism, message).await,
-            LoginPhase::Proving(exchange, entering) => {
-                let mechanism = Mechanism::Scram(exchange.mechanism());
-                let proof = exchange.finish(message);
-                let proof = proof.map_err(|_| self.invalid(mechanism))?;
-                self.enter(access, mechanism, entering, proof.into_bytes())
+    /// Handles the next message of the exchange, which must be [under way](Self::is_under_way).
+    pub(crate) async fn step(&self, shard: &Shard, access: &Access, message: &[u8]) -> Step {
+        let mechanism = match &*self.phase.borrow() {
+            Phase::AwaitingFirstMessage(mechanism) | Phase::Rejected(mechanism) => *mechanism,
+            Phase::AwaitingProof(exchange, _) => Mechanism::Scram(exchange.mechanism()),
+            Phase::Complete | Phase::AwaitingHandshake => unreachable!("no exchange is under way"),
+        };
+        // Every path that does not advance the exchange leaves it rejected.
+        let step = match (self.phase.replace(Phase::Rejected(mechanism)), mechanism) {
+            (Phase::Rejected(_), _) => Ok(Step::RejectionAcknowledged(self.invalid(mechanism))),
+            (_, Mechanism::OAuthBearer) => self.verify_bearer(shard, access, message).await,
+            _ if message.len() > LOGIN_MESSAGE_BYTES_MAX => Err("the SASL message is too large"),
+            (Phase::AwaitingProof(exchange, source), _) => {
+                finish_scram(shard, &exchange, source, message)
+                    .map(|(identity, last)| self.complete(access, mechanism, identity, last))
             }
-            LoginPhase::Refused => Err(self.invalid(Mechanism::OAuthBearer)),
-            LoginPhase::In | LoginPhase::Out => unreachable!("`admit` was asked"),
-        }
+            (_, Mechanism::Scram(scram)) => self.begin_scram(shard, access, scram, message).await,
+            (_, Mechanism::Plain) => self.verify_plain(shard, access, message).await,
+        };
+        step.unwrap_or_else(|reason| Step::Failed(self.failure(mechanism, reason)))
     }
 
-    fn invalid(&self, mechanism: Mechanism) -> LoginError {
+    /// Returns the one message that clients get for all invalid credentials.
+    fn invalid(&self, mechanism: Mechanism) -> String {
         let again = if self.is_in() { "re-" } else { "" };
-        LoginError(format!(
+        format!(
             "Authentication failed during {again}authentication due to invalid credentials with SASL mechanism {}",
             mechanism.name()
-        ))
+        )
     }
 
-    async fn begin(
+    fn failure(&self, mechanism: Mechanism, reason: &'static str) -> AuthFailure {
+        let message = self.invalid(mechanism);
+        AuthFailure { message, reason }
+    }
+
+    async fn begin_scram(
         &self,
         shard: &Shard,
         access: &Access,
-        mechanism: Mechanism,
+        scram: Scram,
         message: &[u8],
-    ) -> Result<Step, LoginError> {
-        if mechanism != Mechanism::OAuthBearer && message.len() > LOGIN_MESSAGE_BYTES_MAX {
-            return Err(self.invalid(mechanism));
-        }
-        match mechanism {
-            Mechanism::Scram(scram) => {
-                let first = ClientFirst::parse(message).map_err(|_| self.invalid(mechanism))?;
-                self.wants.borrow_mut().1 = Box::from(&*first.name);
-                let console = shard.guard.console.clone();
-                let console = console.filter(|_| first.name == CONSOLE_USER && access.is_here());
-                let (credential, entering) = match (first.by_token, console) {
-                    (true, _) => by_token(shard, &first.name, scram).await,
-                    (false, Some(password)) => {
-                        let made = move || Credential::of(scram, &password.0, ITERATIONS_MIN);
-                        let mut entering = Entering::user(CONSOLE_USER);
-                        entering.is_console = true;
-                        (shard.guard.prove(made).await, entering)
-                    }
-                    (false, None) => {
-                        let image = shard.broker.image();
-                        let credential = image.security().credential(&first.name, scram);
-                        (credential, Entering::user(&first.name))
-                    }
-                };
-                let exchange = ServerExchange::new(scram, first, credential);
-                let challenge = exchange.challenge().into_bytes();
-                self.state
-                    .replace(LoginPhase::Proving(Box::new(exchange), entering));
-                Ok(Step::Challenge(challenge))
+    ) -> Result<Step, &'static str> {
+        let first = ClientFirst::parse(message)
+            .map_err(|_| "the SASL message is malformed, or its authzid is another user")?;
+        let name = &*first.name;
+        self.attempt.borrow_mut().name = Box::from(name);
+        let console = shard.guard.console.clone();
+        let console = console.filter(|_| name == CONSOLE_USER && access.is_here());
+        let (account, source) = match (first.by_token, console.zip(Principal::user(name))) {
+            (true, _) => {
+                let account = token_account(shard, name, scram).await;
+                (account, CredentialSource::DelegationToken(Box::from(name)))
             }
-            Mechanism::Plain => {
-                let user = message.split(|byte| *byte == 0).nth(1).unwrap_or_default();
-                self.wants.borrow_mut().1 = Box::from(String::from_utf8_lossy(user));
-                let entering = plain(shard, message).await;
-                let entering = entering.ok_or_else(|| self.invalid(mechanism))?;
-                self.enter(access, mechanism, entering, Vec::new())
+            (false, Some((password, principal))) => {
+                let hash = move || Credential::of(scram, &password.0, ITERATIONS_MIN);
+                let account = Account::Known(principal, shard.guard.prove(hash).await);
+                (account, CredentialSource::Console)
             }
-            Mechanism::OAuthBearer => self.begin_by_bearer(shard, access, message).await,
-        }
+            (false, None) => {
+                let account = shard.broker.image().security().account(name, scram);
+                (account.clone(), CredentialSource::User(account))
+            }
+        };
+        let exchange = Box::new(ServerExchange::new(scram, first, account));
+        let challenge = exchange.challenge().into_bytes();
+        self.phase.replace(Phase::AwaitingProof(exchange, source));
+        Ok(Step::Challenge(challenge))
     }
 
-    async fn begin_by_bearer(
+    /// Checks `[AUTHZID]\0USER\0PASSWORD` (RFC 4616) against the user's SCRAM credential.
+    async fn verify_plain(
         &self,
         shard: &Shard,
         access: &Access,
         message: &[u8],
-    ) -> Result<Step, LoginError> {
+    ) -> Result<Step, &'static str> {
+        let message = std::str::from_utf8(message).map_err(|_| MALFORMED)?;
+        let [authzid, user, password] = message.split('\0').collect::<Vec<_>>()[..] else {
+            return Err(MALFORMED);
+        };
+        if user.is_empty() || password.is_empty() {
+            return Err(MALFORMED);
+        }
+        if !authzid.is_empty() && authzid != user {
+            return Err("the authzid is another user");
+        }
+        // Only now: in a malformed message, the second field may be the password.
+        self.attempt.borrow_mut().name = Box::from(user);
+        let image = shard.broker.image();
+        let scram = image.security().mechanisms_of(user).next();
+        let scram = scram.unwrap_or(Scram::Sha256);
+        let (account, password) = (image.security().account(user, scram), password.to_owned());
+        let verify = move || account.verify_password(scram, &password);
+        let identity = Identity {
+            principal: shard.guard.prove(verify).await.ok_or(INVALID_CREDENTIALS)?,
+            is_console: false,
+            expires_ms: None,
+        };
+        Ok(self.complete(access, Mechanism::Plain, identity, Vec::new()))
+    }
+
+    async fn verify_bearer(
+        &self,
+        shard: &Shard,
+        access: &Access,
+        message: &[u8],
+    ) -> Result<Step, &'static str> {
         let mechanism = Mechanism::OAuthBearer;
-        let bearer = parse_bearer(message).ok_or_else(|| self.invalid(mechanism))?;
+        let bearer = parse_bearer(message).ok_or(MALFORMED)?;
         let validator = self.entrance.tokens.clone();
-        let validator = validator.expect("a listener that takes tokens can check them");
+        let validator = validator.expect("a listener that offers OAUTHBEARER has a validator");
         let now_ms = wall_clock_ms();
         let verify = move || validator.verify(&bearer.token, now_ms);
-        let verified = shard.guard.prove(verify).await;
-        let verified = match verified {
+        let verified = match shard.guard.prove(verify).await {
             Ok(verified) => verified,
-            Err(why) => {
-                let why = format!("a token is not valid: {why}");
-                shard.guard.tell(None, &self.entrance.name, &why);
-                return Ok(Step::Challenge(br#"{"status":"invalid_token"}"#.to_vec()));
-            }
+            Err(invalid) => return Ok(Step::TokenRejected(self.failure(mechanism, invalid.0))),
         };
-        if let Some(wants) = &bearer.wants
-            && *wants != verified.principal.name()
-        {
-            return Err(self.invalid(mechanism));
+        let name = verified.principal.name();
+        self.attempt.borrow_mut().name = Box::from(name);
+        if bearer.wants.is_some_and(|authzid| authzid != name) {
+            return Err("the authzid is another user");
         }
-        let entering = Entering {
+        let identity = Identity {
             principal: verified.principal,
             is_console: false,
-            ends_ms: Some(verified.expires_ms),
+            expires_ms: Some(verified.expires_ms),
         };
-        self.enter(access, mechanism, entering, Vec::new())
+        Ok(self.complete(access, mechanism, identity, Vec::new()))
     }
 
-    /// Who has logged in before has to be the same again.
-    fn enter(
+    /// Starts the session of a proven identity, unless its name is reserved or re-authentication would change it.
+    fn complete(
         &self,
         access: &Access,
         mechanism: Mechanism,
-        entering: Entering,
-        answer: Vec<u8>,
-    ) -> Result<Step, LoginError> {
-        // Nobody else has its name, wherever theirs comes from.
-        if entering.principal.name() == CONSOLE_USER && !entering.is_console {
-            return Err(self.invalid(mechanism));
+        identity: Identity,
+        last_message: Vec<u8>,
+    ) -> Step {
+        let principal = identity.principal;
+        // These two often are super users, so no identity provider or token may claim their names.
+        if principal.is_anonymous() || (principal.name() == CONSOLE_USER && !identity.is_console) {
+            return Step::Failed(self.failure(mechanism, "the user name is reserved"));
         }
-        if let Some(before) = self.mechanism.get() {
-            let known = access.principal();
-            if before != mechanism {
-                return Err(LoginError(format!(
-                    "SASL mechanism '{}' requested by client is not supported for re-authentication of mechanism '{}'",
-                    mechanism.name(),
-                    before.name()
-                )));
-            }
-            if known.full() != entering.principal.full() {
-                return Err(LoginError(format!(
-                    "Cannot change principals during re-authentication from {}: {}",
-                    known.full(),
-                    entering.principal.full()
-                )));
-            }
+        if let Err(message) = self.check_unchanged(access, mechanism, &principal) {
+            let reason = "re-authentication changed the mechanism or the principal";
+            return Step::Failed(AuthFailure { message, reason });
         }
         let sasl = self.entrance.sasl.as_ref();
         let session_max = sasl.and_then(|sasl| sasl.session_max.get(&mechanism).copied());
-        let credential = entering.ends_ms.map(|ends_ms| {
-            let left_ms = ends_ms.saturating_sub(wall_clock_ms());
+        let remaining = identity.expires_ms.map(|expires_ms| {
+            let left_ms = expires_ms.saturating_sub(wall_clock_ms());
             Duration::from_millis(u64::try_from(left_ms).unwrap_or(0))
         });
-        let lifetime = [session_max, credential].into_iter().flatten().min();
+        let lifetime = [session_max, remaining].into_iter().flatten().min();
         self.session_ends
             .set(lifetime.map(|lifetime| now() + lifetime));
         self.mechanism.set(Some(mechanism));
-        self.state.replace(LoginPhase::In);
-        access.enter(entering.principal);
-        Ok(Step::In(answer, lifetime.unwrap_or_default()))
+        self.phase.replace(Phase::Complete);
+        access.enter(principal);
+        Step::Authenticated(last_message, lifetime.unwrap_or_default())
     }
-}
 
-impl Entering {
-    fn user(name: &str) -> Self {
-        Self {
-            principal: Principal::user(name),
-            is_console: false,
-            ends_ms: None,
+    fn check_unchanged(
+        &self,
+        access: &Access,
+        mechanism: Mechanism,
+        principal: &Principal,
+    ) -> Result<(), String> {
+        match (self.mechanism.get(), access.principal()) {
+            (Some(previous), _) if previous != mechanism => Err(format!(
+                "SASL mechanism '{}' requested by client is not supported for re-authentication of mechanism '{}'",
+                mechanism.name(),
+                previous.name()
+            )),
+            (Some(_), previous) if previous.full() != principal.full() => Err(format!(
+                "Cannot change principals during re-authentication from {}: {}",
+                previous.full(),
+                principal.full()
+            )),
+            _ => Ok(()),
         }
     }
 }
 
-/// What a delegation token logs in with, and whom it speaks for; nobody's if there is none.
-async fn by_token(shard: &Shard, id: &str, scram: Scram) -> (Credential, Entering) {
-    let image = shard.broker.image();
-    let token = image.security().tokens.get(id).cloned();
-    let token = token.filter(|token| !token.has_expired(wall_clock_ms()));
-    let (Some(token), Some(secret)) = (token, shard.guard.token_secret.clone()) else {
-        // Another one for each id, as of those that there are.
-        let nobody = image.security().credential(id, scram);
-        return (nobody, Entering::user(""));
-    };
-    let id = Arc::clone(&token.id);
-    let prove = move || Token::credential(&id, &secret.0, scram);
-    let credential = shard.guard.prove(prove).await;
-    let owner = token.owner.strip_prefix("User:").unwrap_or(&token.owner);
-    let mut principal = Principal::user(owner);
-    principal.by_token = true;
-    let entering = Entering {
+/// Verifies a SCRAM proof, and that its credential is still valid: the client decides how long the exchange takes.
+fn finish_scram(
+    shard: &Shard,
+    exchange: &ServerExchange,
+    source: CredentialSource,
+    message: &[u8],
+) -> Result<(Identity, Vec<u8>), &'static str> {
+    let (principal, last) = exchange.finish(message).map_err(|_| INVALID_CREDENTIALS)?;
+    let mut identity = Identity {
         principal,
         is_console: false,
-        ends_ms: Some(token.expires_ms),
+        expires_ms: None,
     };
-    (credential, entering)
+    match source {
+        CredentialSource::Console => identity.is_console = true,
+        CredentialSource::DelegationToken(id) => {
+            identity.expires_ms = Some(valid_token(shard, &id).ok_or(REVOKED)?.expires_ms);
+        }
+        CredentialSource::User(account) => {
+            let (image, name) = (shard.broker.image(), identity.principal.name());
+            if image.security().account(name, exchange.mechanism()) != account {
+                return Err(REVOKED);
+            }
+        }
+    }
+    Ok((identity, last.into_bytes()))
 }
 
-/// `[WANTS]\0USER\0PASSWORD` (RFC 4616), against the credentials that SCRAM has, too.
-async fn plain(shard: &Shard, message: &[u8]) -> Option<Entering> {
-    let mut parts = std::str::from_utf8(message).ok()?.split('\0');
-    let (wants, user, password) = (parts.next()?, parts.next()?, parts.next()?.to_owned());
-    if user.is_empty() || parts.next().is_some() || !(wants.is_empty() || wants == user) {
-        return None;
-    }
-    let image = shard.broker.image();
-    let security = image.security();
-    let scram = security.mechanisms_of(user).next().unwrap_or(Scram::Sha256);
-    let credential = security.credential(user, scram);
-    let prove = move || credential.is_of(scram, &password);
-    let is_right = shard.guard.prove(prove).await;
-    is_right.then(|| Entering::user(user))
+fn valid_token(shard: &Shard, id: &str) -> Option<Arc<Token>> {
+    let token = shard.broker.image().security().tokens.get(id).cloned();
+    token.filter(|token| !token.has_expired(wall_clock_ms()))
+}
+
+/// Looks up the account of a delegation token. It never consults the users' credentials.
+async fn token_account(shard: &Shard, id: &str, scram: Scram) -> Account {
+    let Some(secret) = shard.guard.token_secret.clone() else {
+        return Account::Unknown(Token::decoy(id, ""));
+    };
+    let owner = valid_token(shard, id).and_then(|token| Principal::parse(&token.owner));
+    let Some(mut owner) = owner else {
+        return Account::Unknown(Token::decoy(id, &secret.0));
+    };
+    owner.by_token = true;
+    let id = id.to_owned();
+    let hash = move || Token::credential(&id, &secret.0, scram);
+    Account::Known(owner, shard.guard.prove(hash).await)
 }

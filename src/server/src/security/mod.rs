@@ -6,7 +6,6 @@
 
 mod access;
 mod audit;
-mod audit_sink;
 mod entrance;
 mod login;
 mod tls;
@@ -14,11 +13,10 @@ pub(crate) mod upkeep;
 mod usage;
 
 pub(crate) use access::{Access, Authorizer, OPERATIONS_NOT_ASKED};
-pub(crate) use audit::{Act, Audit, Deed};
-pub(crate) use audit_sink::AuditSink;
+pub(crate) use audit::{Action, Audit, AuditSink, Change, Event, Recorder};
 pub(crate) use entrance::Entrance;
 pub use entrance::{Mechanism, OAuth, Protocol, Sasl};
-pub(crate) use login::{Login, LoginError, Step};
+pub(crate) use login::{AuthFailure, Login, LoginError, Step};
 #[cfg(feature = "fuzzing")]
 pub use tls::TlsRecords;
 pub(crate) use tls::{HandshakeError, Handshakes, Tls};

@@ -103,17 +103,13 @@ pub(crate) async fn renew_keys(entrances: &[Arc<Entrance>]) {
         let read = move || {
             let keys = tailwater_security::http::keys(&url)?;
             tokens
-                .take_keys(&keys)
-                .map_err(|why| format!("{url}: {why}"))
+                .replace_keys(&keys)
+                .map_err(|why| format!("{}: {why}", tailwater_security::http::redact_url(&url)))
         };
         let taken = apart(read).await;
         entrance.keys_tried(now(), taken.is_ok());
-        if let Err(why) = taken {
-            let name = &*entrance.name;
-            tracing::error!(
-                listener = name,
-                "an identity provider's keys stay what they were: {why}"
-            );
+        if let Err(error) = taken {
+            tracing::error!(listener = &*entrance.name, %error, "failed to load the JWKS");
         }
     }
 }

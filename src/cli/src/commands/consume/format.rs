@@ -7,6 +7,7 @@ use tailwater_client::Record;
 
 use crate::commands::Usage;
 use crate::commands::escapes::unescaped;
+use crate::commands::terminal::TerminalSafe;
 
 /// One part of a format.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -61,7 +62,7 @@ impl Template {
 
     pub(super) fn write(
         &self,
-        out: &mut impl Write,
+        out: &mut TerminalSafe<impl Write>,
         topic: &str,
         partition: i32,
         record: &Record,
@@ -70,7 +71,7 @@ impl Template {
         let length = |bytes: &Option<Bytes>| bytes.as_ref().map_or(-1, |bytes| bytes.len() as i64);
         for part in &self.0 {
             match part {
-                Part::Literal(literal) => out.write_all(literal)?,
+                Part::Literal(literal) => out.write_trusted(literal)?,
                 Part::Value => out.write_all(&bytes(&record.value))?,
                 Part::ValueLength => write!(out, "{}", length(&record.value))?,
                 Part::Key => out.write_all(&bytes(&record.key))?,
@@ -119,7 +120,8 @@ mod tests {
         };
         let mut out = Vec::new();
         let template = Template::parse(r"%t[%p]@%o %T %K:%k %S:%s %h 100%%\x21\n").unwrap();
-        template.write(&mut out, "t", 3, &record).unwrap();
+        let mut pipe = TerminalSafe::new(&mut out, false);
+        template.write(&mut pipe, "t", 3, &record).unwrap();
         assert_eq!(out, b"t[3]@7 99 -1: 2:v\xff a=NULL,b=1 100%!\n");
         for wrong in ["%", "%z", r"\q", r"\xg0"] {
             assert!(Template::parse(wrong).is_err(), "{wrong}");

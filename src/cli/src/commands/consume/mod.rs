@@ -17,7 +17,9 @@ use super::offsets::{OffsetSpec, Range};
 use super::output::Column;
 use super::reading::{Reading, WAIT};
 use super::target::Target;
+use super::terminal::TerminalSafe;
 use super::{INTERRUPTED, Usage, completions, json, times};
+use crate::escape::notice;
 use filter::{Filter, Filters};
 use format::Template;
 
@@ -92,7 +94,7 @@ pub(crate) struct Consume {
 
 /// Prints what passes the filters.
 struct Printer {
-    out: BufWriter<std::io::Stdout>,
+    out: TerminalSafe<BufWriter<std::io::Stdout>>,
     filter: Filter,
     template: Option<Template>,
     format: Format,
@@ -113,7 +115,7 @@ impl Printer {
             Ok(None) => return Ok(true),
             // One odd record does not hide those behind it.
             Err(error) => {
-                eprintln!("{topic}-{partition} at offset {}: {error}", record.offset);
+                notice!("{topic}-{partition} at offset {}: {error}", record.offset);
                 self.odd += 1;
                 return Ok(true);
             }
@@ -159,7 +161,7 @@ impl Consume {
             return Err(Usage("an array has an end: --format jsonl goes on".to_owned()).into());
         }
         let mut printer = Printer {
-            out: BufWriter::with_capacity(64 << 10, std::io::stdout()),
+            out: TerminalSafe::stdout(BufWriter::with_capacity(64 << 10, std::io::stdout())),
             filter: self.filters.prepared()?,
             template: self.template.as_deref().map(Template::parse).transpose()?,
             format: self.format,
@@ -188,7 +190,7 @@ impl Consume {
         printer.out.flush()?;
         let is_end = printer.left != Some(0) && !self.follow;
         if is_end {
-            eprintln!(
+            notice!(
                 "{} records, up to what was there; --follow waits for more",
                 printer.printed
             );

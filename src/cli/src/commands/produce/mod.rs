@@ -19,6 +19,7 @@ use super::operators::Operators;
 use super::output::Output;
 use super::target::Target;
 use super::{Usage, completions};
+use crate::escape::notice;
 use input::{Input, Lines};
 pub(super) use made_up::MadeUp;
 
@@ -283,12 +284,13 @@ impl Told {
         }
         match &self.last {
             Some(last) if self.records == 1 && last.base_offset >= 0 => {
-                eprintln!(
+                notice!(
                     "written to {topic}-{} at offset {}",
-                    last.partition, last.base_offset
+                    last.partition,
+                    last.base_offset
                 );
             }
-            _ => eprintln!("{} records written to {topic}", self.records),
+            _ => notice!("{} records written to {topic}", self.records),
         }
     }
 }

@@ -15,6 +15,7 @@ use tailwater_shadow::{Pattern, STATUS_CONFIG, ShadowConfig, Status, TopicState,
 
 use super::output::{Column, Question, Row};
 use super::target::{Blocking, Target};
+use crate::escape::notice;
 use crate::settings::{duration, size};
 
 /// Run a broker that copies live topics of any Kafka; see how far they are, verify and promote them
@@ -111,14 +112,14 @@ impl Shadow {
 fn status_rows(client: &mut Blocking) -> anyhow::Result<Vec<Row>> {
     let status = status(client)?;
     match (&status.source, status.groups) {
-        (Some(source), Some(groups)) => eprintln!("source {source}; groups in step: {groups}"),
-        (Some(source), None) => eprintln!("source {source}"),
+        (Some(source), Some(groups)) => notice!("source {source}; groups in step: {groups}"),
+        (Some(source), None) => notice!("source {source}"),
         (None, _) => {
-            eprintln!("no source has answered this broker: `tailwater shadow --from` names one")
+            notice!("no source has answered this broker: `tailwater shadow --from` names one")
         }
     }
     for problem in status.problem.iter().chain(&status.groups_problem) {
-        eprintln!("{problem}");
+        notice!("{problem}");
     }
     let row = |of: TopicStatus| {
         vec![

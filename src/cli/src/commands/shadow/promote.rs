@@ -14,6 +14,7 @@ use super::{copy_of, status, time};
 use crate::commands::Silence;
 use crate::commands::output::{Column, Question, Row};
 use crate::commands::target::Blocking;
+use crate::escape::notice;
 
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
@@ -65,14 +66,14 @@ impl Promote {
                 false,
             ))?;
             if of.state == TopicState::Paused {
-                eprintln!(
+                notice!(
                     "promoted although {} was not being copied, nor its groups' offsets",
                     of.topic
                 );
             } else if of.state == TopicState::Following
                 && let Some(why) = why_not_caught_up(of)
             {
-                eprintln!("promoted although {why}");
+                notice!("promoted although {why}");
             }
         }
         if before.groups.is_some() {
@@ -104,7 +105,7 @@ impl Promote {
 
     /// Until the source, asked `quiet` after all had caught up, still has the same ends.
     fn wait_until_caught_up(&self, client: &mut Blocking) -> anyhow::Result<()> {
-        eprintln!(
+        notice!(
             "waiting until all is copied and the source has been quiet for {:?}",
             self.quiet
         );
@@ -171,7 +172,7 @@ fn wait_for_offsets(client: &mut Blocking, promoted: &[&TopicStatus]) -> anyhow:
                 .groups_problem
                 .or(status.problem)
                 .unwrap_or_else(|| "the source has not told them".to_owned());
-            eprintln!("groups may read records again, as their last offsets are not here: {why}");
+            notice!("groups may read records again, as their last offsets are not here: {why}");
             return Ok(());
         }
         sleep(LOOK_EVERY);

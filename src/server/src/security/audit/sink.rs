@@ -1,7 +1,7 @@
 //! Where the audit log is written: a file that is rotated, or a topic.
 
 use std::fs::{File, OpenOptions};
-use std::io::Write as _;
+use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -11,7 +11,9 @@ use tailwater_broker::metadata::{CreateTopic, TopicTarget};
 use tailwater_broker::produce::ProduceTerms;
 use tailwater_broker::{Broker, BrokerError};
 use tailwater_record::{BatchBuilder, NewRecord};
-use tailwater_shards::{aside, shard, wall_clock_ms};
+use tailwater_shards::{apart, shard, wall_clock_ms};
+
+use super::ocsf::CHANGE_MARKER;
 
 /// A file that has grown to so many bytes gets a number, and another begins.
 const FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
@@ -53,12 +55,13 @@ pub(super) async fn write(
         AuditSink::Topic(topic) => produce(broker, topic, &lines).await,
         AuditSink::File(..) => {
             let sink = Arc::clone(sink);
-            aside(move || {
+            // Not on the threads that hash passwords: a stalled file would block authentication.
+            apart(move || {
                 let AuditSink::File(path, file) = &*sink else {
                     unreachable!("it was one")
                 };
                 let mut file = file.lock().unwrap_or_else(PoisonError::into_inner);
-                let appended = append(path, &mut file, &lines);
+                let appended = append(path, &mut file, &lines, true);
                 appended.map_err(|error| format!("{}: {error}", path.display()))
             })
             .await
@@ -66,12 +69,25 @@ pub(super) async fn write(
     }
 }
 
+/// Appends lines, after rotating the file if it is full. With `keeps_changes`, the changes in the file that rotation
+/// deletes move to `PATH.changes`, so that a flood of other events cannot push them off the disk.
 #[expect(clippy::disallowed_methods, reason = "on a thread of its own")]
-fn append(path: &Path, file: &mut Option<File>, lines: &[String]) -> std::io::Result<()> {
-    let is_full = |file: &File| file.metadata().is_ok_and(|of| of.len() >= FILE_BYTES_MAX);
-    if file.as_ref().is_some_and(is_full) {
+fn append(
+    path: &Path,
+    file: &mut Option<File>,
+    lines: &[String],
+    keeps_changes: bool,
+) -> std::io::Result<()> {
+    if std::fs::metadata(path).is_ok_and(|of| of.len() >= FILE_BYTES_MAX) {
         *file = None;
         let numbered = |number: u32| PathBuf::from(format!("{}.{number}", path.display()));
+        if keeps_changes && let Ok(oldest) = File::open(numbered(OLD_FILES_MAX)) {
+            let changes = changes_in(oldest)?;
+            if !changes.is_empty() {
+                let archive = PathBuf::from(format!("{}.changes", path.display()));
+                append(&archive, &mut None, &changes, false)?;
+            }
+        }
         for number in (1..OLD_FILES_MAX).rev() {
             // Those that are not there yet.
             let _missing = std::fs::rename(numbered(number), numbered(number + 1));
@@ -91,6 +107,15 @@ fn append(path: &Path, file: &mut Option<File>, lines: &[String]) -> std::io::Re
     open.write_all(text.as_bytes())?;
     *file = Some(open);
     Ok(())
+}
+
+fn changes_in(file: File) -> std::io::Result<Vec<String>> {
+    let mut changes = Vec::new();
+    for line in BufReader::new(file).split(b'\n') {
+        let line = String::from_utf8(line?).ok();
+        changes.extend(line.filter(|line| line.contains(CHANGE_MARKER)));
+    }
+    Ok(changes)
 }
 
 async fn produce(broker: &Broker, topic: &str, lines: &[String]) -> Result<(), String> {
@@ -156,17 +181,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_file_gets_a_number_and_the_oldest_goes() {
+    fn rotation_deletes_the_oldest_file_but_keeps_its_changes() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("audit");
         let mut file = None;
         for round in 0..OLD_FILES_MAX + 3 {
-            append(&path, &mut file, &[format!("{round}")]).unwrap();
+            let lines = [format!("{round}"), format!("{CHANGE_MARKER} {round}")];
+            append(&path, &mut file, &lines, true).unwrap();
             // Full, without so much being written.
             file.as_ref().unwrap().set_len(FILE_BYTES_MAX).unwrap();
         }
         let names = std::fs::read_dir(dir.path()).unwrap().count();
-        assert_eq!(names, 1 + OLD_FILES_MAX as usize);
+        assert_eq!(names, 2 + OLD_FILES_MAX as usize);
+        let kept = std::fs::read_to_string(path.with_extension("changes")).unwrap();
+        assert_eq!(kept, format!("{CHANGE_MARKER} 0\n{CHANGE_MARKER} 1\n"));
         let newest = std::fs::read(path.with_extension("1")).unwrap();
         assert!(newest.starts_with(format!("{}\n", OLD_FILES_MAX + 1).as_bytes()));
     }

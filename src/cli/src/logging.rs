@@ -1,0 +1,54 @@
+//! The broker's log: one line on standard error for each event, whatever its fields contain.
+
+use std::io::IsTerminal as _;
+
+use tracing_subscriber::Layer as _;
+use tracing_subscriber::field::MakeExt as _;
+use tracing_subscriber::filter::{FilterExt as _, Targets, filter_fn};
+use tracing_subscriber::fmt::format::debug_fn;
+use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::util::SubscriberInitExt as _;
+
+use crate::escape::one_line;
+
+/// The target of the counters. They contain no untrusted text, and are the only event with several lines.
+pub(crate) const COUNTERS_TARGET: &str = "tailwater::counters";
+
+/// The levels if `TAILWATER_LOG` is not set.
+const LOG_DEFAULT: &str = "warn,tailwater::counters=info";
+
+/// Starts logging, in colour only on a terminal, at the levels of `TAILWATER_LOG`.
+///
+/// # Errors
+/// `TAILWATER_LOG` is invalid.
+pub(crate) fn start() -> Result<(), String> {
+    let text = std::env::var("TAILWATER_LOG").unwrap_or_else(|_| LOG_DEFAULT.to_owned());
+    let levels: Targets = text
+        .parse()
+        .map_err(|error| format!("`TAILWATER_LOG` is `{text}`, which is no filter: {error}"))?;
+    let has_colour = std::io::stderr().is_terminal()
+        && std::env::var_os("NO_COLOR").is_none_or(|no| no.is_empty());
+    let escaped_fields = debug_fn(|out, field, value| {
+        let value = one_line(&format!("{value:?}"));
+        match field.name() {
+            "message" => out.write_str(&value),
+            name => write!(out, "{name}={value}"),
+        }
+    });
+    let is_counters = filter_fn(|event| event.target() == COUNTERS_TARGET);
+    let is_other = filter_fn(|event| event.target() != COUNTERS_TARGET);
+    let events = tracing_subscriber::fmt::layer()
+        .with_writer(std::io::stderr)
+        .with_ansi(has_colour)
+        .fmt_fields(escaped_fields.delimited(" "))
+        .with_filter(levels.clone().and(is_other));
+    let counters = tracing_subscriber::fmt::layer()
+        .with_writer(std::io::stderr)
+        .with_ansi(has_colour)
+        .with_filter(levels.and(is_counters));
+    tracing_subscriber::registry()
+        .with(events)
+        .with(counters)
+        .init();
+    Ok(())
+}

@@ -1,0 +1,253 @@
+//! The effects of administrative requests. No variant has room for a password, salt or HMAC.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+use tailwater_broker::BrokerSettings;
+use tailwater_security::{NamePattern, Operation, Permission, ResourceType};
+use tailwater_security::{Numbered as _, Principal, Scram};
+use tailwater_wire::ApiKey;
+
+use super::events::truncate;
+
+/// What is kept of a name or value in a change.
+const TEXT_BYTES_MAX: usize = 1024;
+
+/// The renewers of a delegation token that are listed. Their total is always given.
+pub(super) const RENEWERS_MAX: usize = 16;
+
+/// Text from a request, bounded in size. It is a copy, so that it does not keep the request's memory.
+#[derive(Debug, Clone)]
+pub(crate) struct Text(Arc<str>);
+
+impl Text {
+    pub(super) fn new(text: &str) -> Self {
+        match truncate(text, TEXT_BYTES_MAX) {
+            kept if kept.len() < text.len() => Self(Arc::from(format!("{kept}..."))),
+            whole => Self(Arc::from(whole)),
+        }
+    }
+
+    /// Returns a configuration's value, or a placeholder if it is secret or a URL that may hold credentials.
+    pub(super) fn config_value(key: &str, value: &str) -> Self {
+        let is_secret = BrokerSettings::is_secret(key) || key.ends_with(".url");
+        Self::new(if is_secret { "[hidden]" } else { value })
+    }
+
+    pub(super) fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    fn json(&self) -> Value {
+        Value::from(&*self.0)
+    }
+}
+
+/// An ACL, with the protocol's numbers.
+#[derive(Debug)]
+pub(crate) struct AclBinding {
+    pub(super) resource_type: i8,
+    pub(super) pattern_type: i8,
+    pub(super) name: Text,
+    pub(super) principal: Text,
+    pub(super) host: Text,
+    pub(super) operation: i8,
+    pub(super) permission: i8,
+}
+
+/// One effect of a request.
+#[derive(Debug)]
+pub(crate) enum Change {
+    /// The topic, and the requested partition count: -1 for the default.
+    CreateTopic(Text, i32),
+    AutoCreateTopic(Arc<str>),
+    /// The topic's name, or else its id.
+    DeleteTopic(Text),
+    SetPartitionCount(Text, i32),
+    DeleteRecords {
+        topic: Text,
+        partition: i32,
+        low_watermark: i64,
+    },
+    /// AlterConfigs removed all overrides of the resource before setting the new ones.
+    ResetConfigs(ResourceType, Text),
+    AlterConfig {
+        resource: (ResourceType, Text),
+        operation: i8,
+        key: Text,
+        value: Option<Text>,
+    },
+    CreateAcl(AclBinding),
+    DeleteAcl(AclBinding),
+    /// `iterations` is `None` for a deletion.
+    AlterCredential {
+        user: Text,
+        mechanism: i8,
+        iterations: Option<i32>,
+    },
+    /// `value` is `None` for a removal.
+    AlterQuota {
+        entity: Text,
+        key: Text,
+        value: Option<f64>,
+    },
+    CreateToken {
+        id: Text,
+        owner: Text,
+        renewers: Vec<Text>,
+        renewer_count: usize,
+        expiry_ms: i64,
+    },
+    SetTokenExpiry {
+        id: Arc<str>,
+        expiry_ms: i64,
+    },
+    DeleteGroup(Text),
+    DeleteOffset {
+        group: Text,
+        topic: Text,
+        partition: i32,
+    },
+    WriteTxnMarker {
+        topic: Text,
+        partition: i32,
+        producer_id: i64,
+        commits: bool,
+    },
+    /// The connection was closed while the request was being handled.
+    Interrupted,
+}
+
+/// A change, with who made it.
+#[derive(Debug)]
+pub(super) struct ChangeRecord {
+    pub(super) time_ms: i64,
+    pub(super) principal: Principal,
+    pub(super) host: IpAddr,
+    pub(super) api: ApiKey,
+    /// False if the request failed in a way that leaves open whether the change took effect.
+    pub(super) is_certain: bool,
+    pub(super) change: Change,
+}
+
+impl Change {
+    /// Returns whether the change creates, deletes or alters something.
+    pub(super) fn operation(&self) -> Operation {
+        match self {
+            Self::CreateTopic(..)
+            | Self::AutoCreateTopic(_)
+            | Self::CreateAcl(_)
+            | Self::CreateToken { .. } => Operation::Create,
+            Self::DeleteTopic(_)
+            | Self::DeleteRecords { .. }
+            | Self::DeleteAcl(_)
+            | Self::DeleteGroup(_)
+            | Self::DeleteOffset { .. }
+            | Self::AlterCredential {
+                iterations: None, ..
+            }
+            | Self::AlterQuota { value: None, .. } => Operation::Delete,
+            _ => Operation::Alter,
+        }
+    }
+
+    /// Returns the type and the name of the affected resource.
+    pub(super) fn resource(&self) -> (Option<&'static str>, Value) {
+        let (kind, name) = match self {
+            Self::CreateTopic(topic, _)
+            | Self::DeleteTopic(topic)
+            | Self::SetPartitionCount(topic, _)
+            | Self::DeleteRecords { topic, .. }
+            | Self::WriteTxnMarker { topic, .. } => (ResourceType::Topic, topic.json()),
+            Self::AutoCreateTopic(topic) => (ResourceType::Topic, Text::new(topic).json()),
+            Self::ResetConfigs(kind, name)
+            | Self::AlterConfig {
+                resource: (kind, name),
+                ..
+            } => (*kind, name.json()),
+            Self::CreateAcl(acl) | Self::DeleteAcl(acl) => {
+                let kind = ResourceType::from_code(acl.resource_type);
+                return (kind.map(ResourceType::name), acl.name.json());
+            }
+            Self::AlterCredential { user, .. } => (ResourceType::User, user.json()),
+            Self::AlterQuota { entity, .. } => return (Some("QUOTA"), entity.json()),
+            Self::CreateToken { id, .. } => (ResourceType::DelegationToken, id.json()),
+            Self::SetTokenExpiry { id, .. } => (ResourceType::DelegationToken, json!(&**id)),
+            Self::DeleteGroup(group) | Self::DeleteOffset { group, .. } => {
+                (ResourceType::Group, group.json())
+            }
+            Self::Interrupted => (ResourceType::Cluster, json!("kafka-cluster")),
+        };
+        (Some(kind.name()), name)
+    }
+
+    /// Returns what changed about the resource.
+    pub(super) fn details(&self) -> Value {
+        match self {
+            Self::CreateTopic(_, count) | Self::SetPartitionCount(_, count) => {
+                json!({"partitions": count})
+            }
+            Self::AutoCreateTopic(_) => json!({"auto_created": true}),
+            Self::DeleteTopic(_) | Self::DeleteGroup(_) => json!({}),
+            Self::DeleteRecords {
+                partition,
+                low_watermark,
+                ..
+            } => json!({"partition": partition, "low_watermark": low_watermark}),
+            Self::ResetConfigs(..) => json!({"operation": "DELETE_ALL"}),
+            Self::AlterConfig {
+                operation,
+                key,
+                value,
+                ..
+            } => {
+                let names = ["SET", "DELETE", "APPEND", "SUBTRACT"];
+                let operation = usize::try_from(*operation)
+                    .ok()
+                    .and_then(|at| names.get(at));
+                json!({"operation": operation, "key": key.json(), "value": value.as_ref().map(Text::json)})
+            }
+            Self::CreateAcl(acl) | Self::DeleteAcl(acl) => json!({
+                "pattern_type": NamePattern::from_code(acl.pattern_type).map(NamePattern::name),
+                "principal": acl.principal.json(),
+                "host": acl.host.json(),
+                "operation": Operation::from_code(acl.operation).map(Operation::name),
+                "permission": Permission::from_code(acl.permission).map(Permission::name),
+            }),
+            Self::AlterCredential {
+                mechanism,
+                iterations,
+                ..
+            } => {
+                json!({"mechanism": Scram::from_code(*mechanism).map(Scram::name), "iterations": iterations})
+            }
+            Self::AlterQuota { key, value, .. } => json!({"key": key.json(), "value": value}),
+            Self::CreateToken {
+                owner,
+                renewers,
+                renewer_count,
+                expiry_ms,
+                ..
+            } => json!({
+                "owner": owner.json(),
+                "renewers": renewers.iter().map(Text::json).collect::<Value>(),
+                "renewer_count": renewer_count,
+                "expiry_time": expiry_ms,
+            }),
+            Self::SetTokenExpiry { expiry_ms, .. } => json!({"expiry_time": expiry_ms}),
+            Self::DeleteOffset {
+                topic, partition, ..
+            } => json!({"topic": topic.json(), "partition": partition}),
+            Self::WriteTxnMarker {
+                partition,
+                producer_id,
+                commits,
+                ..
+            } => {
+                json!({"partition": partition, "producer_id": producer_id, "commit": commits})
+            }
+            Self::Interrupted => json!({"interrupted": true}),
+        }
+    }
+}

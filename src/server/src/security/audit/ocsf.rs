@@ -1,0 +1,121 @@
+//! The lines of the audit log, in OCSF 1.3: class 3002 (Authentication), 6003 (API Activity) and 0 (Base Event).
+
+use std::net::IpAddr;
+
+use serde_json::{Value, json};
+use tailwater_security::Operation;
+use tailwater_shards::wall_clock_ms;
+use tailwater_wire::ApiKey;
+
+use super::change::{ChangeRecord, Text};
+use super::events::{Action, Category, Entry};
+
+/// Occurs in the line of every change and in no other: inside a JSON string its quotes would be escaped.
+pub(super) const CHANGE_MARKER: &str = r#""message":"change""#;
+
+/// An OCSF `status_id` and its name.
+type Status = (u8, &'static str);
+
+const UNKNOWN: Status = (0, "Unknown");
+const SUCCESS: Status = (1, "Success");
+const FAILURE: Status = (2, "Failure");
+
+pub(super) fn event(entry: &Entry) -> String {
+    let event = entry.event();
+    let status = if event.succeeded { SUCCESS } else { FAILURE };
+    let common = common(event.category().name(), status, entry.first_ms, entry.count);
+    let times = json!({"start_time": entry.first_ms, "end_time": entry.last_ms});
+    let own = match event.action {
+        Action::Authenticate(mechanism, reason) => {
+            let mut user = json!({"name": event.user});
+            if !event.name.is_empty() {
+                user = merge([user, json!({"credential_uid": event.name})]);
+            }
+            let logon = json!({
+                "class_uid": 3002, "class_name": "Authentication", "category_uid": 3,
+                "activity_id": 1, "activity_name": "Logon", "type_uid": 300_201,
+                "auth_protocol": mechanism, "user": user,
+            });
+            merge([
+                logon,
+                reason.map(|reason| json!({"status_detail": reason})).into(),
+            ])
+        }
+        Action::Authorize(api, operation, resource) => merge([
+            api_activity(api, operation, event.user),
+            json!({
+                "resources": [{"type": resource.name(), "name": event.name}],
+                "unmapped": {"acl_operation": operation.name()},
+            }),
+        ]),
+    };
+    merge([common, times, source(event.host), own]).to_string()
+}
+
+pub(super) fn change(record: &ChangeRecord) -> String {
+    let status = if record.is_certain { SUCCESS } else { UNKNOWN };
+    let (change, user) = (&record.change, Text::new(record.principal.name()));
+    let (kind, name) = change.resource();
+    let parts = [
+        common("change", status, record.time_ms, 1),
+        source(record.host),
+        api_activity(record.api, change.operation(), user.as_str()),
+        json!({"resources": [{"type": kind, "name": name, "data": change.details()}]}),
+    ];
+    merge(parts).to_string()
+}
+
+/// Returns the line that counts the events of a category that were over its limit.
+pub(super) fn dropped(category: Category, count: u64) -> String {
+    let own = json!({
+        "class_uid": 0, "class_name": "Base Event", "category_uid": 0, "activity_id": 99, "type_uid": 99,
+        "status_detail": category.name(),
+    });
+    merge([common("dropped", FAILURE, wall_clock_ms(), count), own]).to_string()
+}
+
+fn common(message: &str, status: Status, time_ms: i64, count: u64) -> Value {
+    json!({
+        "metadata": {
+            "version": "1.3.0",
+            "product": {"name": "Tailwater", "version": env!("CARGO_PKG_VERSION")},
+        },
+        "message": message,
+        "time": time_ms,
+        "count": count,
+        "severity_id": if status == SUCCESS { 1 } else { 2 },
+        "status_id": status.0,
+        "status": status.1,
+    })
+}
+
+fn source(host: IpAddr) -> Value {
+    json!({"src_endpoint": {"ip": host.to_canonical().to_string()}})
+}
+
+fn api_activity(api: ApiKey, operation: Operation, user: &str) -> Value {
+    let (activity_id, activity) = match operation {
+        Operation::Create | Operation::CreateTokens => (1, "Create"),
+        Operation::Read
+        | Operation::Describe
+        | Operation::DescribeConfigs
+        | Operation::DescribeTokens => (2, "Read"),
+        Operation::Delete => (4, "Delete"),
+        _ => (3, "Update"),
+    };
+    json!({
+        "class_uid": 6003, "class_name": "API Activity", "category_uid": 6,
+        "activity_id": activity_id, "activity_name": activity, "type_uid": 600_300 + activity_id,
+        "actor": {"user": {"name": user}},
+        "api": {"operation": api.name(), "service": {"name": "kafka"}},
+    })
+}
+
+/// Combines the fields of objects, ignoring other values.
+fn merge<const N: usize>(objects: [Value; N]) -> Value {
+    let fields = objects.into_iter().filter_map(|object| match object {
+        Value::Object(fields) => Some(fields),
+        _ => None,
+    });
+    Value::Object(fields.flatten().collect())
+}

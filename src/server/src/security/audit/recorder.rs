@@ -1,0 +1,425 @@
+//! Derives the changes of an administrative request from the request and its response.
+
+use std::collections::BTreeMap;
+
+use tailwater_broker::config::ResourceKind;
+use tailwater_broker::error_code::{NONE, UNKNOWN_SERVER_ERROR};
+use tailwater_security::ResourceType;
+use tailwater_shards::timeout;
+use tailwater_wire::markers::WriteTxnMarkersRequest;
+use tailwater_wire::{Request, Response, messages as m};
+
+use super::Audit;
+use super::change::{AclBinding, Change, RENEWERS_MAX, Text};
+use crate::handlers;
+use crate::identity::kafka_uuid;
+use crate::limits::AUDIT_WRITE_WAIT_MAX;
+use crate::router::RequestContext;
+use crate::shard::Shard;
+
+/// IncrementalAlterConfigs' number for setting a value.
+const SET: i8 = 0;
+
+/// An administrative request that is being handled. If it is dropped unfinished, the interruption is recorded.
+pub(crate) struct Recorder<'a> {
+    audit: &'a Audit,
+    context: &'a RequestContext,
+    /// `None` once its changes have been recorded.
+    request: Option<Box<Request>>,
+    /// [`Audit::changes_recorded`] when the request began.
+    recorded_before: u64,
+}
+
+impl<'a> Recorder<'a> {
+    /// Waits until the audit log has room, if there is one and the request can make an administrative change.
+    pub(crate) async fn begin(
+        shard: &'a Shard,
+        context: &'a RequestContext,
+        request: &Request,
+    ) -> Option<Self> {
+        let audit = shard.guard.audit.as_deref()?;
+        if !can_change(shard, request) {
+            return None;
+        }
+        audit.wait_until(|audit| !audit.is_full()).await;
+        Some(Self {
+            audit,
+            context,
+            request: Some(Box::new(request.clone())),
+            recorded_before: audit.changes_recorded(),
+        })
+    }
+
+    /// Records the changes and gives the sink time to write them, so that a crash after the response loses none.
+    pub(crate) async fn finish(mut self, response: &Response) {
+        if let Some(request) = self.request.take() {
+            self.record_all(&request, response);
+        }
+        let recorded = self.audit.changes_recorded();
+        if recorded > self.recorded_before {
+            let written = self
+                .audit
+                .wait_until(|audit| audit.changes_done.get() >= recorded);
+            let _still_queued = timeout(AUDIT_WRITE_WAIT_MAX, written).await;
+        }
+    }
+
+    fn record(&self, error_code: i16, change: impl FnOnce() -> Change) {
+        self.audit.record_change(self.context, error_code, change);
+    }
+
+    fn record_all(&self, request: &Request, response: &Response) {
+        use {Request as Q, Response as R};
+        match (request, response) {
+            (Q::CreateTopics(q), R::CreateTopics(r)) => self.create_topics(q, r),
+            (_, R::DeleteTopics(r)) => self.delete_topics(r),
+            (Q::CreatePartitions(q), R::CreatePartitions(r)) => self.create_partitions(q, r),
+            (_, R::DeleteRecords(r)) => self.delete_records(r),
+            (Q::AlterConfigs(q), R::AlterConfigs(r)) => self.replace_configs(q, r),
+            (Q::IncrementalAlterConfigs(q), R::IncrementalAlterConfigs(r)) => {
+                self.alter_configs(q, r)
+            }
+            (Q::CreateAcls(q), R::CreateAcls(r)) => self.create_acls(q, r),
+            (_, R::DeleteAcls(r)) => self.delete_acls(r),
+            (Q::AlterUserScramCredentials(q), R::AlterUserScramCredentials(r)) => {
+                self.alter_credentials(q, r)
+            }
+            (Q::AlterClientQuotas(q), R::AlterClientQuotas(r)) => self.alter_quotas(q, r),
+            (Q::CreateDelegationToken(q), R::CreateDelegationToken(r)) => self.create_token(q, r),
+            (_, R::DeleteGroups(r)) => self.delete_groups(r),
+            (Q::OffsetDelete(q), R::OffsetDelete(r)) => self.delete_offsets(q, r),
+            (Q::WriteTxnMarkers(q), R::WriteTxnMarkers(r)) => self.write_markers(q, r),
+            // The handlers of Metadata, RenewDelegationToken and ExpireDelegationToken record their own changes.
+            _ => {}
+        }
+    }
+
+    fn create_topics(&self, request: &m::CreateTopicsRequest, response: &m::CreateTopicsResponse) {
+        let results = response.topics.iter();
+        let outcomes = Outcomes::new(results.map(|result| (&result.name, result.error_code)));
+        for (topic, code) in outcomes.of(&request.topics, |topic| &topic.name) {
+            let name = Text::new(&topic.name);
+            self.record(code, || {
+                Change::CreateTopic(name.clone(), topic.num_partitions)
+            });
+            for config in &topic.configs {
+                let resource = (ResourceType::Topic, name.clone());
+                self.record(code, || {
+                    config_change(resource, SET, &config.name, config.value.as_deref())
+                });
+            }
+        }
+    }
+
+    fn delete_topics(&self, response: &m::DeleteTopicsResponse) {
+        for result in &response.responses {
+            self.record(result.error_code, || {
+                Change::DeleteTopic(match &result.name {
+                    Some(name) => Text::new(name),
+                    None => Text::new(&kafka_uuid(result.topic_id)),
+                })
+            });
+        }
+    }
+
+    fn create_partitions(
+        &self,
+        request: &m::CreatePartitionsRequest,
+        response: &m::CreatePartitionsResponse,
+    ) {
+        let results = response.results.iter();
+        let outcomes = Outcomes::new(results.map(|result| (&result.name, result.error_code)));
+        for (topic, code) in outcomes.of(&request.topics, |topic| &topic.name) {
+            self.record(code, || {
+                Change::SetPartitionCount(Text::new(&topic.name), topic.count)
+            });
+        }
+    }
+
+    fn delete_records(&self, response: &m::DeleteRecordsResponse) {
+        for topic in &response.topics {
+            let name = Text::new(&topic.name);
+            for result in &topic.partitions {
+                self.record(result.error_code, || Change::DeleteRecords {
+                    topic: name.clone(),
+                    partition: result.partition_index,
+                    low_watermark: result.low_watermark,
+                });
+            }
+        }
+    }
+
+    fn replace_configs(
+        &self,
+        request: &m::AlterConfigsRequest,
+        response: &m::AlterConfigsResponse,
+    ) {
+        let results = response.responses.iter();
+        let outcomes =
+            Outcomes::new(results.map(|of| ((of.resource_type, &of.resource_name), of.error_code)));
+        for (of, code) in outcomes.of(&request.resources, |of| {
+            (of.resource_type, &of.resource_name)
+        }) {
+            let resource = config_resource(of.resource_type, &of.resource_name);
+            self.record(code, || {
+                Change::ResetConfigs(resource.0, resource.1.clone())
+            });
+            for config in &of.configs {
+                let value = config.value.as_deref();
+                self.record(code, || {
+                    config_change(resource.clone(), SET, &config.name, value)
+                });
+            }
+        }
+    }
+
+    fn alter_configs(
+        &self,
+        request: &m::IncrementalAlterConfigsRequest,
+        response: &m::IncrementalAlterConfigsResponse,
+    ) {
+        let results = response.responses.iter();
+        let outcomes =
+            Outcomes::new(results.map(|of| ((of.resource_type, &of.resource_name), of.error_code)));
+        for (of, code) in outcomes.of(&request.resources, |of| {
+            (of.resource_type, &of.resource_name)
+        }) {
+            let resource = config_resource(of.resource_type, &of.resource_name);
+            for config in &of.configs {
+                let (operation, value) = (config.config_operation, config.value.as_deref());
+                self.record(code, || {
+                    config_change(resource.clone(), operation, &config.name, value)
+                });
+            }
+        }
+    }
+
+    fn create_acls(&self, request: &m::CreateAclsRequest, response: &m::CreateAclsResponse) {
+        for (acl, result) in request.creations.iter().zip(&response.results) {
+            self.record(result.error_code, || {
+                Change::CreateAcl(AclBinding {
+                    resource_type: acl.resource_type,
+                    pattern_type: acl.resource_pattern_type,
+                    name: Text::new(&acl.resource_name),
+                    principal: Text::new(&acl.principal),
+                    host: Text::new(&acl.host),
+                    operation: acl.operation,
+                    permission: acl.permission_type,
+                })
+            });
+        }
+    }
+
+    fn delete_acls(&self, response: &m::DeleteAclsResponse) {
+        for acl in response
+            .filter_results
+            .iter()
+            .flat_map(|result| &result.matching_acls)
+        {
+            self.record(acl.error_code, || {
+                Change::DeleteAcl(AclBinding {
+                    resource_type: acl.resource_type,
+                    pattern_type: acl.pattern_type,
+                    name: Text::new(&acl.resource_name),
+                    principal: Text::new(&acl.principal),
+                    host: Text::new(&acl.host),
+                    operation: acl.operation,
+                    permission: acl.permission_type,
+                })
+            });
+        }
+    }
+
+    fn alter_credentials(
+        &self,
+        request: &m::AlterUserScramCredentialsRequest,
+        response: &m::AlterUserScramCredentialsResponse,
+    ) {
+        let deletions = request
+            .deletions
+            .iter()
+            .map(|of| (&of.name, of.mechanism, None));
+        let upsertions = request
+            .upsertions
+            .iter()
+            .map(|of| (&of.name, of.mechanism, Some(of.iterations)));
+        let results = response.results.iter();
+        let outcomes = Outcomes::new(results.map(|result| (&result.user, result.error_code)));
+        for ((user, mechanism, iterations), code) in
+            outcomes.of(deletions.chain(upsertions), |of| of.0)
+        {
+            self.record(code, || Change::AlterCredential {
+                user: Text::new(user),
+                mechanism,
+                iterations,
+            });
+        }
+    }
+
+    fn alter_quotas(
+        &self,
+        request: &m::AlterClientQuotasRequest,
+        response: &m::AlterClientQuotasResponse,
+    ) {
+        for (entry, result) in request.entries.iter().zip(&response.entries) {
+            // A valid entity has at most a user and a client id.
+            let parts = entry.entity.iter().take(2).map(|part| {
+                let name = part.entity_name.as_deref().unwrap_or("<default>");
+                format!("{:.16}={name:.256}", &*part.entity_type)
+            });
+            let entity = Text::new(&parts.collect::<Vec<_>>().join(","));
+            for op in &entry.ops {
+                self.record(result.error_code, || Change::AlterQuota {
+                    entity: entity.clone(),
+                    key: Text::new(&op.key),
+                    value: (!op.remove).then_some(op.value),
+                });
+            }
+        }
+    }
+
+    fn create_token(
+        &self,
+        request: &m::CreateDelegationTokenRequest,
+        response: &m::CreateDelegationTokenResponse,
+    ) {
+        let user = |name: &str| Text::new(&format!("User:{name}"));
+        let renewers = request.renewers.iter().take(RENEWERS_MAX);
+        self.record(response.error_code, || Change::CreateToken {
+            id: Text::new(&response.token_id),
+            owner: user(&response.principal_name),
+            renewers: renewers
+                .map(|renewer| user(&renewer.principal_name))
+                .collect(),
+            renewer_count: request.renewers.len(),
+            expiry_ms: response.expiry_timestamp_ms,
+        });
+    }
+
+    fn delete_groups(&self, response: &m::DeleteGroupsResponse) {
+        for result in &response.results {
+            self.record(result.error_code, || {
+                Change::DeleteGroup(Text::new(&result.group_id))
+            });
+        }
+    }
+
+    fn delete_offsets(&self, request: &m::OffsetDeleteRequest, response: &m::OffsetDeleteResponse) {
+        let group = Text::new(&request.group_id);
+        for topic in &response.topics {
+            let name = Text::new(&topic.name);
+            for result in &topic.partitions {
+                self.record(result.error_code, || Change::DeleteOffset {
+                    group: group.clone(),
+                    topic: name.clone(),
+                    partition: result.partition_index,
+                });
+            }
+        }
+    }
+
+    fn write_markers(
+        &self,
+        request: &WriteTxnMarkersRequest,
+        response: &m::WriteTxnMarkersResponse,
+    ) {
+        for (marker, results) in request.markers.iter().zip(&response.markers) {
+            for topic in &results.topics {
+                let name = Text::new(&topic.name);
+                for result in &topic.partitions {
+                    self.record(result.error_code, || Change::WriteTxnMarker {
+                        topic: name.clone(),
+                        partition: result.partition_index,
+                        producer_id: marker.producer_id,
+                        commits: marker.commits,
+                    });
+                }
+            }
+        }
+    }
+}
+
+impl Drop for Recorder<'_> {
+    fn drop(&mut self) {
+        if self.request.is_some() {
+            self.record(UNKNOWN_SERVER_ERROR, || Change::Interrupted);
+        }
+    }
+}
+
+fn can_change(shard: &Shard, request: &Request) -> bool {
+    match request {
+        Request::Metadata(request) => {
+            shard.broker.image().settings().auto_create_topics
+                && handlers::metadata::creates(shard, request)
+        }
+        Request::CreateTopics(request) => !request.validate_only,
+        Request::CreatePartitions(request) => !request.validate_only,
+        Request::AlterConfigs(request) => !request.validate_only,
+        Request::IncrementalAlterConfigs(request) => !request.validate_only,
+        Request::AlterClientQuotas(request) => !request.validate_only,
+        Request::DeleteTopics(_)
+        | Request::DeleteRecords(_)
+        | Request::CreateAcls(_)
+        | Request::DeleteAcls(_)
+        | Request::AlterUserScramCredentials(_)
+        | Request::CreateDelegationToken(_)
+        | Request::RenewDelegationToken(_)
+        | Request::ExpireDelegationToken(_)
+        | Request::DeleteGroups(_)
+        | Request::OffsetDelete(_)
+        | Request::WriteTxnMarkers(_) => true,
+        _ => false,
+    }
+}
+
+/// The error codes of a response that is not in the order of its request, by resource.
+struct Outcomes<K>(BTreeMap<K, i16>);
+
+impl<K: Ord> Outcomes<K> {
+    /// Keeps the best outcome of a resource that occurs twice, so that a failing duplicate cannot hide a change.
+    fn new(results: impl Iterator<Item = (K, i16)>) -> Self {
+        let mut codes = BTreeMap::new();
+        for (key, code) in results {
+            let best = codes.entry(key).or_insert(code);
+            if code == NONE || (*best != NONE && super::may_have_changed(code)) {
+                *best = code;
+            }
+        }
+        codes.retain(|_, code| super::may_have_changed(*code));
+        Self(codes)
+    }
+
+    /// Pairs each item of the request that may have taken effect with its error code.
+    fn of<T>(
+        self,
+        items: impl IntoIterator<Item = T>,
+        key: impl Fn(&T) -> K,
+    ) -> impl Iterator<Item = (T, i16)> {
+        items.into_iter().filter_map(move |item| {
+            let code = *self.0.get(&key(&item))?;
+            Some((item, code))
+        })
+    }
+}
+
+fn config_resource(kind: i8, name: &str) -> (ResourceType, Text) {
+    match ResourceKind::from(kind) {
+        ResourceKind::Topic => (ResourceType::Topic, Text::new(name)),
+        _ => (ResourceType::Cluster, Text::new(name)),
+    }
+}
+
+fn config_change(
+    resource: (ResourceType, Text),
+    operation: i8,
+    key: &str,
+    value: Option<&str>,
+) -> Change {
+    Change::AlterConfig {
+        resource,
+        operation,
+        key: Text::new(key),
+        value: value.map(|value| Text::config_value(key, value)),
+    }
+}

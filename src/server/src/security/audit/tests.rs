@@ -1,0 +1,116 @@
+//! The limits of the audit log. `tests/clients/security audit` checks its contents.
+
+use std::net::Ipv4Addr;
+
+use futures_util::FutureExt as _;
+use serde_json::Value;
+use tailwater_security::{Operation, Principal, ResourceType};
+use tailwater_shards::sim::Simulation;
+use tailwater_wire::ApiKey;
+
+use super::change::Text;
+use super::*;
+use crate::limits::{AUDIT_FAILURES_MAX, AUDIT_FAILURES_PER_CLIENT_MAX, AUDIT_SUCCESSES_MAX};
+
+fn audit() -> Audit {
+    Audit::new(Arc::new(AuditSink::Topic("unused".to_owned())))
+}
+
+fn authorize(audit: &Audit, user: &str, operation: Operation, name: &str, succeeded: bool) {
+    audit.record(&Event {
+        user,
+        host: Ipv4Addr::LOCALHOST.into(),
+        action: Action::Authorize(ApiKey::Metadata, operation, ResourceType::Topic),
+        name,
+        succeeded,
+    });
+}
+
+fn delete_topic(audit: &Audit, name: &str) {
+    audit.push_change(ChangeRecord {
+        time_ms: 0,
+        principal: Principal::user(name).unwrap(),
+        host: Ipv4Addr::LOCALHOST.into(),
+        api: ApiKey::DeleteTopics,
+        is_certain: true,
+        change: Change::DeleteTopic(Text::new(name)),
+    });
+}
+
+async fn flushed(audit: &Audit) -> Vec<String> {
+    let written = RefCell::new(Vec::new());
+    let write = async |lines: Vec<String>| {
+        written.borrow_mut().extend(lines);
+        Ok(())
+    };
+    audit.flush(&write, |_| true).await;
+    written.into_inner()
+}
+
+#[test]
+fn floods_are_limited_by_category_and_client_and_displace_no_change() {
+    let lines = Simulation::new(1).run(async {
+        let audit = audit();
+        for n in 0..AUDIT_SUCCESSES_MAX + 7 {
+            authorize(&audit, "mallory", Operation::Read, &n.to_string(), true);
+            authorize(&audit, "mallory", Operation::Read, &n.to_string(), false);
+        }
+        for n in 0..AUDIT_FAILURES_MAX {
+            authorize(&audit, &n.to_string(), Operation::Write, "t", false);
+        }
+        (0..=AUDIT_CHANGES_MAX).for_each(|n| delete_topic(&audit, &n.to_string()));
+        flushed(&audit).await
+    });
+    let marked = lines
+        .iter()
+        .filter(|line| line.contains(ocsf::CHANGE_MARKER));
+    assert_eq!(marked.count(), AUDIT_CHANGES_MAX + 1);
+    let lines: Vec<Value> = lines.iter().map(|line| line.parse().unwrap()).collect();
+    let of = |message: &'static str| lines.iter().filter(move |line| line["message"] == message);
+    assert_eq!(of("access").count(), AUDIT_SUCCESSES_MAX);
+    assert_eq!(of("denial").count(), AUDIT_FAILURES_MAX);
+    let flooded = of("denial").filter(|line| line["actor"]["user"]["name"] == "mallory");
+    assert_eq!(flooded.count(), AUDIT_FAILURES_PER_CLIENT_MAX);
+    let dropped: Vec<_> = of("dropped").map(|line| &line["count"]).collect();
+    assert_eq!(dropped, [AUDIT_SUCCESSES_MAX + 7, 7]);
+}
+
+#[test]
+fn entries_are_bounded_in_bytes_and_equal_events_are_merged() {
+    let lines = Simulation::new(1).run(async {
+        let (audit, long) = (audit(), "\u{1}".repeat(100_000));
+        authorize(&audit, &long, Operation::Read, &long, false);
+        authorize(&audit, &long, Operation::Read, &long, false);
+        delete_topic(&audit, &long);
+        flushed(&audit).await
+    });
+    assert!(lines.iter().all(|line| line.len() < 16 * 1024));
+    assert!(lines.len() == 2 && lines[1].contains(r#""count":2"#));
+}
+
+#[test]
+fn a_stalled_sink_applies_backpressure_and_loses_no_change() {
+    Simulation::new(1).run(async {
+        let audit = audit();
+        (0..AUDIT_CHANGES_MAX).for_each(|_| delete_topic(&audit, "t"));
+        let stalled = async |_| std::future::pending().await;
+        assert!(audit.flush(&stalled, |_| true).now_or_never().is_none());
+        let mut room = Box::pin(audit.wait_until(|audit| !audit.is_full()));
+        assert!((&mut room).now_or_never().is_none());
+        assert_eq!(flushed(&audit).await.len(), AUDIT_CHANGES_MAX);
+        room.await;
+    });
+}
+
+#[test]
+fn a_failed_write_is_retried_and_never_blocks_administration() {
+    Simulation::new(1).run(async {
+        let (audit, broken) = (audit(), async |_| Err("disk full".to_owned()));
+        delete_topic(&audit, "t");
+        audit.flush(&broken, |_| true).await;
+        assert_eq!(flushed(&audit).await.len(), 1);
+        (0..2 * AUDIT_CHANGES_MAX).for_each(|_| delete_topic(&audit, "t"));
+        audit.flush(&broken, |_| true).await;
+        assert!(!audit.is_full());
+    });
+}

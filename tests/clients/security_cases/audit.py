@@ -1,0 +1,122 @@
+"""The audit log and the broker's log under hostile input. Kafka has no counterpart."""
+import json
+import struct
+import tempfile
+from pathlib import Path
+
+import brokers
+from cli import Cli
+from waiting import wait_until
+
+from .sasl import CREATE_TOPICS, METADATA, Connection, array, string
+
+PASSWORD, BEARER = "password-hunter2", "aGVhZGVy.Y2xhaW1z.aHVudGVyMg"
+FLOOD = 10_001
+
+
+def start(work, log):
+    """The process, the address of a super user's listener, and that of a SASL listener."""
+    port, sasl = brokers.free_port(), f"127.0.0.1:{brokers.free_port()}"
+    (work / "jwks.json").write_text('{"keys":[]}')
+    configs = [
+        *brokers.RIGHTS[:2], brokers.RIGHTS[-1], f"listeners=PLAINTEXT://127.0.0.1:{port},SASL_PLAINTEXT://{sasl}",
+        "sasl.enabled.mechanisms=SCRAM-SHA-256,PLAIN,OAUTHBEARER", f"sasl.oauthbearer.jwks.endpoint.url=file://{work}/jwks.json",
+    ]  # fmt: skip
+    flags = ["--shards", "1", "--audit-log", f"{work}/audit", *(word for line in configs for word in ("--set", line))]
+    return *brokers.start_ours(work, flags, port, log), sasl
+
+
+def fail_to_authenticate(sasl):
+    with Connection(sasl) as connection:
+        connection.handshake("X\nFORGED\x1b[2J")
+    for acknowledge in (True, False):
+        with Connection(sasl) as connection:
+            connection.oauth(BEARER, acknowledge=acknowledge)
+    for message in (f"bob\0{PASSWORD}", f"\0eve\0{PASSWORD}"):
+        with Connection(sasl) as connection:
+            connection.handshake("PLAIN")
+            connection.send(message)
+
+
+def administer(cli, sasl):
+    """Floods the log with denials, then makes changes. Returns a delegation token's id and password."""
+    cli.ends("users", "add", "bob", stdin=f"{PASSWORD}\n".encode())
+    with Connection(sasl) as bob, Connection(cli.address) as admin:
+        bob.scram("bob", PASSWORD)
+        _, _, token, token_password = bob.create_token()
+        bob.call(METADATA, 1, array([string(f"denied-{n}") for n in range(FLOOD)]))
+        # With a timeout of zero.
+        admin.call(CREATE_TOPICS, 2, array([string("hasty") + struct.pack(">ihii", 1, 1, 0, 0)]) + bytes(5))
+        admin.call(METADATA, 1, array([string("automatic")]))
+    with Connection(sasl) as connection:
+        connection.scram(token, token_password, ",tokenauth=true")
+    cli.ends("topics", "create", "orders", "-c", "retention.ms=1234567")
+    cli.ends("topics", "delete", "orders", "-y")
+    cli.ends("acls", "allow", "bob", "read", "topic:sales")
+    cli.ends("acls", "remove", "bob", "-y")
+    cli.ends("quotas", "set", "--user", "bob", "produce=1000000")
+    cli.ends("tokens", "expire", token, "-b", sasl, *login_options())
+    cli.ends("users", "remove", "bob", "-y")
+    return token, token_password
+
+
+def login_options():
+    settings = ["security.protocol=SASL_PLAINTEXT", "sasl.mechanism=SCRAM-SHA-256", "sasl.username=bob", f"sasl.password={PASSWORD}"]
+    return [word for setting in settings for word in ("-X", setting)]
+
+
+def check_changes(report, lines, token):
+    changes = [line for line in lines if line.get("message") == "change"]
+    acl = {"principal": "User:bob", "operation": "READ", "permission": "ALLOW", "pattern_type": "LITERAL", "host": "*"}
+    for api, activity, name, data in [
+        ("CreateTopics", "Create", "hasty", {"partitions": 1}),
+        ("Metadata", "Create", "automatic", {"auto_created": True}),
+        ("CreateTopics", "Update", "orders", {"key": "retention.ms", "value": "1234567"}),
+        ("DeleteTopics", "Delete", "orders", {}),
+        ("CreateAcls", "Create", "sales", acl),
+        ("DeleteAcls", "Delete", "sales", acl),
+        ("AlterClientQuotas", "Update", "user=bob", {"key": "producer_byte_rate", "value": 1e6}),
+        ("AlterUserScramCredentials", "Update", "bob", {"mechanism": "SCRAM-SHA-256", "iterations": 8192}),
+        ("AlterUserScramCredentials", "Delete", "bob", {"mechanism": "SCRAM-SHA-256"}),
+        ("CreateDelegationToken", "Create", token, {"owner": "User:bob"}),
+        ("ExpireDelegationToken", "Update", token, {}),
+    ]:
+        found = [line["resources"][0] for line in changes if (line["api"]["operation"], line["activity_name"]) == (api, activity)]
+        passed = any(of["name"] == name and data.items() <= of["data"].items() for of in found)
+        report(f"audit: {api} records its change ({activity})", passed, str(found))
+
+
+def check_events(report, lines, token):
+    def count(**fields):
+        return sum(line["count"] for line in lines if fields.items() <= line.items())
+
+    denied, dropped = count(message="denial"), count(message="dropped", status_detail="denial")
+    report("audit: denials over the limit are counted", dropped > 0 and denied + dropped == FLOOD, f"{denied} + {dropped}")
+    failed = count(status="Failure", auth_protocol="OAUTHBEARER")
+    report("audit: each failed OAuth authentication is recorded once", failed == 2, str(failed))
+    by_token = count(status="Success", user={"name": "bob", "credential_uid": token})
+    report("audit: authentication by delegation token names the owner", by_token == 1, str(by_token))
+
+
+def run(report):
+    """Runs all cases, calling `report(name, passed, details)` for each."""
+    with tempfile.TemporaryDirectory() as scratch, open(Path(scratch) / "log", "wb") as log:
+        work = Path(scratch)
+        process, address, sasl = start(work, log)
+        try:
+            brokers.wait_port(process, sasl)
+            cli = Cli("Tailwater", address, scratch)
+            wait_until("the broker has started", lambda: cli.start("topics", "list").wait() == 0)
+            fail_to_authenticate(sasl)
+            token, token_password = administer(cli, sasl)
+        finally:
+            process.terminate()
+            process.wait()
+        audit, logged = (work / "audit").read_text(), (work / "log").read_text()
+    lines = [json.loads(line) for line in audit.splitlines()]
+    check_changes(report, lines, token)
+    check_events(report, lines, token)
+    report("log: a mechanism's name cannot forge a line", "X\\nFORGED" in logged and "\x1b" not in logged, logged[:600])
+    report("log: every failed authentication is counted", "\nfailed_logins 5\n" in logged, logged[-600:])
+    leaked = [secret for secret in (PASSWORD, token_password, *BEARER.split(".")) if secret in audit + logged]
+    report("neither log contains a secret", not leaked, str(leaked))

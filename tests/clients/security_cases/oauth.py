@@ -1,0 +1,235 @@
+"""OAuth tokens, JWKS documents and SCRAM messages, sent to this broker and to a real Kafka.
+
+Each case names the principal that it must yield, or None if authentication must fail with error 58.
+"""
+import base64
+import json
+import os
+import subprocess
+import tempfile
+import time
+from pathlib import Path
+from unittest import mock
+
+import brokers
+from cli import Cli
+from waiting import wait_until
+
+from .sasl import AUTHENTICATION_FAILED, Connection
+
+PACKAGE = "org.apache.kafka.common.security.oauthbearer"
+MODULE = f"{PACKAGE}.OAuthBearerLoginModule required"
+SIGNED = {"oauthbearer.sasl.server.callback.handler.class": f"{PACKAGE}.OAuthBearerValidatorCallbackHandler", "oauthbearer.sasl.jaas.config": f"{MODULE};"}
+UNSECURED = {**SIGNED, "oauthbearer.sasl.server.callback.handler.class": f"{PACKAGE}.internals.unsecured.OAuthBearerUnsecuredValidatorCallbackHandler"}
+OPTIONS = 'unsecuredValidatorRequiredScope="read write" unsecuredValidatorPrincipalClaimName=email unsecuredValidatorScopeClaimName="scp"'
+LISTENERS = {
+    "defaults": {**SIGNED, "sasl.enabled.mechanisms": "OAUTHBEARER,SCRAM-SHA-256",
+                 "scram-sha-256.sasl.jaas.config": "org.apache.kafka.common.security.scram.ScramLoginModule required;"},
+    "strict": {**SIGNED, "sasl.oauthbearer.expected.audience": "kafka,other", "sasl.oauthbearer.expected.issuer": "https://idp"},
+    "renamed": {**SIGNED, "sasl.oauthbearer.sub.claim.name": "email", "sasl.oauthbearer.scope.claim.name": "scp", "sasl.oauthbearer.clock.skew.seconds": "3600"},
+    "unsecured": UNSECURED,
+    "scoped": {**UNSECURED, "oauthbearer.sasl.jaas.config": f'{MODULE} unsecuredLoginStringClaim_sub="broker" {OPTIONS} unsecuredValidatorAllowableClockSkewMs="3600000";'},
+}  # fmt: skip
+# The smallest P-256 private key whose public x coordinate begins with a zero byte, in SEC 1 DER.
+SHORT_EC_KEY = bytes.fromhex("30310201010420") + (379).to_bytes(32, "big") + bytes.fromhex("a00a06082a8648ce3d030107")
+TOKEN_REQUEST_NOT_ALLOWED, INVALID_PRINCIPAL_TYPE = 64, 67
+
+
+def openssl(*words, data=None):
+    return subprocess.run(["openssl", *map(str, words)], input=data, check=True, capture_output=True).stdout
+
+
+def url64(data):
+    return base64.urlsafe_b64encode(data).decode().rstrip("=")
+
+
+class Provider:
+    """An identity provider with an RSA, an EC and an Ed25519 key, published in several spellings."""
+
+    def __init__(self, work):
+        self.work, self.jwks, self.now = work, work / "jwks.json", int(time.time())
+        openssl("genrsa", "-out", work / "rsa", 2048)
+        openssl("ec", "-inform", "DER", "-out", work / "ec", data=SHORT_EC_KEY)
+        openssl("genpkey", "-algorithm", "ed25519", "-out", work / "ed")
+        n = bytes.fromhex(openssl("rsa", "-in", work / "rsa", "-noout", "-modulus").decode().split("=")[1].strip())
+        point, ed = (openssl("pkey", "-in", work / key, "-pubout", "-outform", "DER") for key in ("ec", "ed"))
+        x, y = point[-64:-32], point[-32:]
+        rsa, ec = {"kty": "RSA", "n": url64(n), "e": "AQAB"}, {"kty": "EC", "crv": "P-256", "x": url64(x), "y": url64(y)}
+        keys = {
+            "unknown-type": {"kty": "future"}, "incomplete": {"kty": "RSA"}, "unknown-curve": {**ec, "crv": "future"},
+            "rsa": {**rsa, "alg": "RS256", "use": "sig"}, "bare": rsa, "unknown-alg": {**rsa, "alg": "future"},
+            "leading-zero": {**rsa, "n": url64(b"\0" + n), "e": url64(b"\0\1\0\1")},
+            "padded": {**rsa, "n": base64.urlsafe_b64encode(n).decode()}, "standard-base64": {**rsa, "n": base64.encodebytes(n).decode()},
+            "encrypts": {**rsa, "use": "enc"}, "other-use": {**rsa, "use": "tls"},
+            "verifies": {**rsa, "key_ops": ["verify"]}, "wraps": {**rsa, "key_ops": ["wrapKey"]}, "thumbprint": {**rsa, "x5t": "AAAA"},
+            "ec": ec, "ec-short": {**ec, "x": url64(x[1:])}, "ec-long": {**ec, "y": url64(b"\0" + y)},
+            "ed": {"kty": "OKP", "crv": "Ed25519", "x": url64(ed[-32:])},
+        }  # fmt: skip
+        self.jwks.write_text(json.dumps({"keys": [*({**key, "kid": kid} for kid, key in keys.items()), keys["ed"]]}))
+
+    def sign(self, alg, message):
+        if alg == "none":
+            return b""
+        if alg == "EdDSA":
+            (self.work / "message").write_bytes(message)
+            return openssl("pkeyutl", "-sign", "-rawin", "-inkey", self.work / "ed", "-in", self.work / "message")
+        pss = ["-sigopt", "rsa_padding_mode:pss", "-sigopt", "rsa_pss_saltlen:digest"] if alg[0] == "P" else []
+        signature = openssl("dgst", f"-sha{alg[2:]}", "-sign", self.work / ("ec" if alg[0] == "E" else "rsa"), *pss, data=message)
+        if alg[0] != "E":
+            return signature
+        r_end = 4 + signature[3]
+        return b"".join(part.rjust(32, b"\0")[-32:] for part in (signature[4:r_end], signature[r_end + 2 :]))
+
+    def token(self, header=None, raw="", **claims):
+        """A valid token with these changes. None removes a field, and `raw` is inserted into the claims' JSON."""
+        header = {"alg": "RS256", "kid": "rsa", **(header or {})}
+        claims = {"sub": "alice", "iat": self.now - 7200, "exp": self.now + 7200, **claims}
+        texts = [json.dumps({name: value for name, value in part.items() if value is not None}) for part in (header, claims)]
+        message = f"{url64(texts[0].encode())}.{url64((texts[1][:-1] + raw + '}').encode())}"
+        return f"{message}.{url64(self.sign(header['alg'], message.encode()))}"
+
+
+def token_cases(now):
+    """The listener, the changes to a valid token, and the expected principal."""
+    strict, none = {"aud": "kafka", "iss": "https://idp"}, {"header": {"alg": "none"}}
+    scoped = {**none, "email": "a@b", "scp": ["read", "write"]}
+    accepted = [
+        {}, {"iss": "anyone"}, {"sub": " alice "}, {"exp": now + 7200.5}, {"nbf": now - 60}, {"iat": now + 3600},
+        {"scope": "a b"}, {"scope": ["a", "b"]}, {"scope": 7}, {"raw": ',"aud":null'},
+        *({"header": {"kid": kid}} for kid in (None, "bare", "unknown-alg", "leading-zero", "padded", "standard-base64", "verifies")),
+        *({"header": {"alg": alg}} for alg in ("RS384", "RS512", "PS256")),
+        *({"header": {"alg": "ES256", "kid": kid}} for kid in ("ec", "ec-short", "ec-long")),
+        {"header": {"alg": "EdDSA", "kid": "ed"}}, {"header": {"typ": "at+jwt", "custom": {"a": 1}}},
+    ]  # fmt: skip
+    rejected = [
+        *({"aud": aud} for aud in ("payroll-app", ["payroll-app"], [], "", 7)),
+        *({"sub": sub} for sub in (None, "", " ", "\t\n", 7, ["alice"])),
+        *({"exp": exp} for exp in (None, now - 600, str(now + 7200), -1)),
+        *({"iat": iat} for iat in (None, "1", -1, now + 9000)),
+        {"nbf": now + 3600}, {"nbf": "1"}, {"iss": 7}, {"jti": 7}, {"scope": ""}, {"scope": ["a", "a"]}, {"scope": ["a", " "]},
+        {"raw": ',"sub":"admin"'}, none, {"header": {"crit": ["custom"], "custom": 1}}, {"header": {"cty": "JWT"}},
+        *({"header": {"kid": kid}} for kid in ("unpublished", "encrypts", "other-use", "wraps", "ec", 7)),
+        {"header": {"kid": "thumbprint", "x5t": "BBBB"}}, {"header": {"alg": "EdDSA", "kid": "unpublished"}},
+    ]  # fmt: skip
+    return [
+        *(("defaults", changes, "alice") for changes in accepted),
+        *(("defaults", changes, None) for changes in rejected),
+        *(("strict", {**strict, **changes}, "alice") for changes in ({}, {"aud": ["x", "other"]})),
+        *(("strict", {**strict, "aud": aud}, None) for aud in (None, "x", [], 7, ["kafka", 7], "KAFKA")),
+        *(("strict", {**strict, "iss": iss}, None) for iss in (None, "https://idp/", ["https://idp"], 7)),
+        *(("renamed", {"email": "a@b", **changes}, "a@b") for changes in ({}, {"sub": None}, {"exp": now - 600, "scope": ""}, {"nbf": now + 600})),
+        *(("renamed", {"email": "a@b", **changes}, None) for changes in ({"email": None}, {"sub": 7}, {"scp": ""}, {"nbf": now + 900, "exp": now + 600})),
+        *(("unsecured", {**none, **changes}, "alice") for changes in ({}, {"iat": None}, {"aud": "payroll-app"})),
+        *(("unsecured", {**none, **changes}, None) for changes in ({"sub": " "}, {"exp": None}, {"exp": now - 1}, {"iat": now + 3600}, {"iat": "1"}, {"scope": 7})),
+        ("unsecured", {}, None),
+        *(("scoped", {**scoped, **changes}, "a@b") for changes in ({}, {"iat": now + 600})),
+        *(("scoped", {**scoped, **changes}, None) for changes in ({"scp": None}, {"scp": ["read"]}, {"scp": "read write"}, {"email": None}, {"iat": now + 600, "exp": now + 300})),
+    ]  # fmt: skip
+
+
+def outcome(address, authenticate):
+    """The principal, None for error 58, or a description of anything else."""
+    with Connection(address) as connection:
+        try:
+            code = authenticate(connection)
+            return {0: connection.principal, AUTHENTICATION_FAILED: lambda: None}.get(code, lambda: f"error {code}")()
+        except ConnectionError:
+            # A token within the allowed clock skew opens a session that has already expired.
+            return "expired"
+
+
+def check_tokens(check, addresses, provider):
+    for listener, changes, expected in token_cases(provider.now):
+        token = provider.token(**changes)
+        if expected and changes.get("exp", provider.now) < provider.now:
+            expected = "expired"
+        check(f"{listener} {changes}", outcome(addresses[listener], lambda c, token=token: c.oauth(token)), expected)
+    alice, address = provider.token(), addresses["defaults"]
+    check("a forged signature", outcome(address, lambda c: c.oauth(alice[:-20] + "A" * 20)), None)
+    check("OAuth with its own authzid", outcome(address, lambda c: c.oauth(alice, "alice")), "alice")
+    check("OAuth with another authzid", outcome(address, lambda c: c.oauth(alice, "admin")), None)
+    check("re-authentication as another user", outcome(address, lambda c: c.oauth(alice) or c.oauth(provider.token(sub="bob"))), None)
+    with Connection(address) as connection:
+        connection.oauth(alice)
+        check("the session ends with the token", 0 < connection.session_lifetime_ms <= 7_200_000, True)
+
+
+def check_scram(check, address, cli):
+    cli.ends("users", "add", "bob", stdin=b"secret\n")
+
+    def scram(*words, **options):
+        return outcome(address, lambda connection: connection.scram(*words, **options))
+
+    wait_until("bob can authenticate", lambda: scram("bob", "secret") == "bob")
+    check("a password with tokenauth=true", scram("bob", "secret", ",tokenauth=true"), None)
+    check("a password with tokenauth=TRUE", scram("bob", "secret", ",tokenauth=TRUE"), None)
+    check("a password with tokenauth=false", scram("bob", "secret", ",tokenauth=false"), "bob")
+    check("SCRAM with another authzid", scram("bob", "secret", authzid="admin"), None)
+    check("an unknown user", scram("nobody", ""), None)
+    with Connection(address) as connection:
+        connection.scram("bob", "secret")
+        _, _, token, password = connection.create_token()
+    wait_until("the token authenticates its owner", lambda: scram(token, password, ",tokenauth=true") == "bob")
+    check("a delegation token without tokenauth", scram(token, password), None)
+    with Connection(address) as connection:
+        connection.scram(token, password, ",tokenauth=true")
+        check("a delegation token cannot create another", connection.create_token()[0], TOKEN_REQUEST_NOT_ALLOWED)
+
+
+def check_stricter_than_kafka(check, address, provider, cli):
+    for name in ("*", "ANONYMOUS"):
+        check(f"the reserved name {name}", outcome(address, lambda c, name=name: c.oauth(provider.token(sub=name))), None)
+    with Connection(address) as connection:
+        connection.oauth(provider.token())
+        for owner in (("Role", "admins"), ("User", "*")):
+            check(f"a delegation token for {owner}", connection.create_token_for(*owner), INVALID_PRINCIPAL_TYPE)
+    for groups, expected in ((["contractors"], TOKEN_REQUEST_NOT_ALLOWED), ("former contractors", 0)):
+        with Connection(address) as connection:
+            connection.oauth(provider.token(groups=groups))
+            check(f"a delegation token for a member of {groups!r}", connection.create_token()[0], expected)
+    removed = outcome(address, lambda c: c.scram("bob", "secret", before_proof=lambda: cli.ends("users", "remove", "bob", "-y")))
+    check("a user who is removed during the exchange", removed, None)
+
+
+def start(name, work, jwks):
+    """The process, the plaintext address, and the address of each listener."""
+    addresses = {listener: f"127.0.0.1:{brokers.free_port()}" for listener in LISTENERS}
+    listeners = "".join(f",{listener.upper()}://{address}" for listener, address in addresses.items())
+    protocols = "".join(f",{listener.upper()}:SASL_PLAINTEXT" for listener in LISTENERS)
+    configs = [
+        f"listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT{protocols}", "sasl.enabled.mechanisms=OAUTHBEARER",
+        f"sasl.oauthbearer.jwks.endpoint.url=file://{jwks}", "connection.failed.authentication.delay.ms=0",
+        f"delegation.token.secret.key={os.urandom(16).hex()}",
+        *(f"listener.name.{listener}.{key}={value}" for listener, own in LISTENERS.items() for key, value in own.items()),
+    ]  # fmt: skip
+    if name == "Kafka":
+        with mock.patch.dict(os.environ, JAVA_TOOL_OPTIONS=f"-Dorg.apache.kafka.sasl.oauthbearer.allowed.urls=file://{jwks}"):
+            return *brokers.start_kafka(work, configs, listeners), addresses
+    port = brokers.free_port()
+    configs += [f"listeners=PLAINTEXT://127.0.0.1:{port}{listeners}", "roles=limited=Group:contractors"]
+    configs += [f"authorizer.class.name={brokers.AUTHORIZER}", "super.users=User:ANONYMOUS;User:alice"]
+    return *brokers.start_ours(work, [word for line in configs for word in ("--set", line)], port), addresses
+
+
+def run(report, names=("Tailwater", "Kafka")):
+    """Runs all cases, calling `report(name, passed, details)` for each."""
+    with tempfile.TemporaryDirectory() as scratch:
+        provider = Provider(Path(scratch))
+        for name in names:
+            process, plaintext, addresses = start(name, scratch, provider.jwks)
+
+            def check(case, found, expected, name=name):
+                report(f"{name}: {case}", found == expected, f"{found!r}, expected {expected!r}")
+
+            try:
+                for address in (plaintext, *addresses.values()):
+                    brokers.wait_port(process, address)
+                cli = Cli(name, plaintext, scratch)
+                wait_until(f"{name} has loaded the JWKS", lambda: outcome(addresses["renamed"], lambda c: c.oauth(provider.token(email="a"))) == "a")
+                check_tokens(check, addresses, provider)
+                check_scram(check, addresses["defaults"], cli)
+                if name == "Tailwater":
+                    check_stricter_than_kafka(check, addresses["defaults"], provider, cli)
+            finally:
+                process.kill()
+                process.wait()
