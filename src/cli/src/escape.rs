@@ -1,33 +1,6 @@
-//! Escaping of untrusted text for terminals, logs and shells.
+//! Messages that may contain untrusted text.
 
-use std::fmt::Write as _;
-
-/// Returns whether a character can control a terminal, start a line, or reorder the text around it.
-pub(crate) fn is_unsafe(c: char) -> bool {
-    c.is_control()
-        || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
-}
-
-/// Appends a character, escaped as in JSON if it is unsafe.
-pub(crate) fn push_escaped(out: &mut String, c: char) {
-    match c {
-        '\n' => out.push_str("\\n"),
-        '\r' => out.push_str("\\r"),
-        '\t' => out.push_str("\\t"),
-        c if is_unsafe(c) => {
-            // Writing to a string does not fail.
-            let _ = write!(out, "\\u{:04x}", u32::from(c));
-        }
-        c => out.push(c),
-    }
-}
-
-/// Returns the text as one line without unsafe characters.
-pub(crate) fn one_line(text: &str) -> String {
-    let mut line = String::with_capacity(text.len());
-    text.chars().for_each(|c| push_escaped(&mut line, c));
-    line
-}
+pub(crate) use tailwater_security::escape::one_line;
 
 /// Prints a message to standard error. Its further lines are marked, so that none can pass for another message.
 pub(crate) fn print_notice(message: &str) {
@@ -42,14 +15,3 @@ macro_rules! notice {
     };
 }
 pub(crate) use notice;
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn escapes_control_characters_and_keeps_other_text() {
-        let escaped = one_line("a\n\r\u{1b}[2J\u{7f}\u{9b}\u{2028}\u{202e} é 😀");
-        assert_eq!(escaped, r"a\n\r\u001b[2J\u007f\u009b\u2028\u202e é 😀");
-    }
-}

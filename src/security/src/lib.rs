@@ -20,6 +20,7 @@ mod quota_table;
 mod scram;
 mod token;
 
+pub mod escape;
 pub mod http;
 mod keystore;
 pub mod oauth;

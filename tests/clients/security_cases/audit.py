@@ -1,14 +1,17 @@
 """The audit log and the broker's log under hostile input. Kafka has no counterpart."""
 import json
+import os
 import struct
+import subprocess
 import tempfile
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import brokers
 from cli import Cli
 from waiting import wait_until
 
-from .sasl import CREATE_TOPICS, METADATA, Connection, array, string
+from .sasl import CREATE_ACLS, CREATE_TOPICS, METADATA, Connection, array, string
 
 PASSWORD, BEARER = "password-hunter2", "aGVhZGVy.Y2xhaW1z.aHVudGVyMg"
 FLOOD = 10_001
@@ -24,6 +27,10 @@ def start(work, log):
     ]  # fmt: skip
     flags = ["--shards", "1", "--audit-log", f"{work}/audit", *(word for line in configs for word in ("--set", line))]
     return *brokers.start_ours(work, flags, port, log), sasl
+
+
+def create_topic(name, timeout_ms):
+    return array([string(name) + struct.pack(">ihii", 1, 1, 0, 0)]) + struct.pack(">i?", timeout_ms, False)
 
 
 def fail_to_authenticate(sasl):
@@ -45,8 +52,7 @@ def administer(cli, sasl):
         bob.scram("bob", PASSWORD)
         _, _, token, token_password = bob.create_token()
         bob.call(METADATA, 1, array([string(f"denied-{n}") for n in range(FLOOD)]))
-        # With a timeout of zero.
-        admin.call(CREATE_TOPICS, 2, array([string("hasty") + struct.pack(">ihii", 1, 1, 0, 0)]) + bytes(5))
+        admin.call(CREATE_TOPICS, 2, create_topic("hasty", timeout_ms=0))
         admin.call(METADATA, 1, array([string("automatic")]))
     with Connection(sasl) as connection:
         connection.scram(token, token_password, ",tokenauth=true")
@@ -98,8 +104,34 @@ def check_events(report, lines, token):
     report("audit: authentication by delegation token names the owner", by_token == 1, str(by_token))
 
 
+def check_stalled_sink(report):
+    """The audit log is a pipe that has no reader until its queue is full."""
+    with tempfile.TemporaryDirectory() as scratch, ThreadPoolExecutor() as threads:
+        work = Path(scratch)
+        os.mkfifo(work / "audit")
+        process, address, sasl = start(work, subprocess.DEVNULL)
+        try:
+            brokers.wait_port(process, sasl)
+            cli = Cli("Tailwater", address, scratch)
+            cli.ends("users", "add", "bob", stdin=b"secret\n")
+            with Connection(address) as admin, Connection(sasl) as bob:
+                acls = [b"\2" + string(f"t{n}") + b"\3" + string("User:bob") + string("*") + b"\3\3" for n in range(1500)]
+                admin.call(CREATE_ACLS, 1, array(acls))
+                waiting = threads.submit(admin.call, CREATE_TOPICS, 2, create_topic("late", 60_000))
+                served = bob.scram("bob", "secret") == 0 and "late" not in cli.text("topics", "list")
+                report("audit: a stalled sink delays only administrative requests", served and not waiting.done(), "")
+                written = threads.submit((work / "audit").read_text)
+                waiting.result()
+        finally:
+            process.terminate()
+            process.wait()
+        apis = [line["api"]["operation"] for line in map(json.loads, written.result().splitlines()) if line.get("message") == "change"]
+        report("audit: a stalled sink loses no change", (apis.count("CreateAcls"), apis.count("CreateTopics")) == (1500, 1), str(len(apis)))
+
+
 def run(report):
     """Runs all cases, calling `report(name, passed, details)` for each."""
+    check_stalled_sink(report)
     with tempfile.TemporaryDirectory() as scratch, open(Path(scratch) / "log", "wb") as log:
         work = Path(scratch)
         process, address, sasl = start(work, log)

@@ -5,11 +5,11 @@ use std::io::{IsTerminal, Write as _};
 
 use clap::{Args, ValueEnum};
 use serde_json::Value;
+use tailwater_security::escape::is_unsafe;
 
 use super::Usage;
 use super::target::{Blocking, Target};
 use super::terminal::TerminalSafe;
-use crate::escape::is_unsafe;
 
 /// How what was asked for is printed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

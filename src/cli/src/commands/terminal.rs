@@ -2,7 +2,7 @@
 
 use std::io::{self, IsTerminal as _, Write};
 
-use crate::escape::push_escaped;
+use tailwater_security::escape::push_escaped;
 
 /// A writer that escapes control characters, except line feeds and tabs, if its output is a terminal. Files and
 /// pipes get the exact bytes. JSON stays valid and keeps its value.

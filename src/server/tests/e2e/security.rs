@@ -515,3 +515,30 @@ fn who_reads_too_much_or_connects_too_often_is_held_up() {
         assert!((10..20).contains(&refused), "{refused}");
     });
 }
+
+#[test]
+fn a_password_presented_as_a_delegation_token_is_rejected() {
+    let mut config = guarded(&[]);
+    config.security.token_secret = Some(secret("key"));
+    Cluster::start(73, config).client(|_| async {
+        let login = Login::Scram {
+            mechanism: Scram::Sha256,
+            user: "admin".to_owned(),
+            password: secret("admin's"),
+            by_token: true,
+        };
+        let rejected = Client::connect(OnShard, of(Some(login))).await.unwrap_err();
+        assert_eq!(rejected.code(), Some(LOGIN_FAILED), "{rejected}");
+    });
+}
+
+#[test]
+fn an_empty_secret_disables_delegation_tokens() {
+    const TOKENS_DISABLED: i16 = 61;
+    let mut config = guarded(&[]);
+    config.security.token_secret = Some(secret(""));
+    Cluster::start(74, config).client(|_| async {
+        let rejected = admin().await.create_token(&[], None).await.unwrap_err();
+        assert_eq!(rejected.code(), Some(TOKENS_DISABLED), "{rejected}");
+    });
+}

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use serde_json::{Value, json};
 use tailwater_security::Operation;
+use tailwater_security::escape::one_line;
 use tailwater_shards::wall_clock_ms;
 use tailwater_wire::ApiKey;
 
@@ -49,7 +50,7 @@ pub(super) fn event(entry: &Entry) -> String {
             }),
         ]),
     };
-    merge([common, times, source(event.host), own]).to_string()
+    line(&merge([common, times, source(event.host), own]))
 }
 
 pub(super) fn change(record: &ChangeRecord) -> String {
@@ -62,7 +63,7 @@ pub(super) fn change(record: &ChangeRecord) -> String {
         api_activity(record.api, change.operation(), user.as_str()),
         json!({"resources": [{"type": kind, "name": name, "data": change.details()}]}),
     ];
-    merge(parts).to_string()
+    line(&merge(parts))
 }
 
 /// Returns the line that counts the events of a category that were over its limit.
@@ -72,6 +73,11 @@ pub(super) fn dropped(category: Category, count: u64) -> String {
         "status_detail": category.name(),
     });
     merge([common("dropped", FAILURE, wall_clock_ms(), count), own]).to_string()
+}
+
+/// Serializes an entry. JSON itself leaves some line separators and terminal controls unescaped.
+fn line(entry: &Value) -> String {
+    one_line(&entry.to_string())
 }
 
 fn common(message: &str, status: Status, time_ms: i64, count: u64) -> Value {

@@ -2,7 +2,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{BufRead as _, BufReader, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -78,7 +78,11 @@ fn append(
     lines: &[String],
     keeps_changes: bool,
 ) -> std::io::Result<()> {
-    if std::fs::metadata(path).is_ok_and(|of| of.len() >= FILE_BYTES_MAX) {
+    let current = std::fs::metadata(path).ok();
+    // Another program may have moved the file.
+    let inode = current.as_ref().map(|of| of.ino());
+    file.take_if(|open| open.metadata().ok().map(|of| of.ino()) != inode);
+    if current.is_some_and(|of| of.len() >= FILE_BYTES_MAX) {
         *file = None;
         let numbered = |number: u32| PathBuf::from(format!("{}.{number}", path.display()));
         if keeps_changes && let Ok(oldest) = File::open(numbered(OLD_FILES_MAX)) {

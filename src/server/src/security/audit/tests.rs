@@ -114,3 +114,30 @@ fn a_failed_write_is_retried_and_never_blocks_administration() {
         assert!(!audit.is_full());
     });
 }
+
+#[test]
+fn a_name_cannot_break_its_line_or_pass_for_a_change() {
+    let name = format!("\n\u{85}\u{2028}\u{9b}{}", ocsf::CHANGE_MARKER);
+    let user = name.clone();
+    let lines = Simulation::new(1).run(async move {
+        let audit = audit();
+        authorize(&audit, &user, Operation::Read, "t", false);
+        flushed(&audit).await
+    });
+    assert!(lines[0].is_ascii() && !lines[0].contains(ocsf::CHANGE_MARKER));
+    assert_eq!(
+        lines[0].parse::<Value>().unwrap()["actor"]["user"]["name"],
+        name
+    );
+}
+
+#[test]
+fn secret_config_values_are_hidden() {
+    for key in [
+        "listener.name.a.ssl.key.password",
+        "listener.name.a.plain.sasl.jaas.config",
+    ] {
+        assert_eq!(Text::config_value(key, "hunter2").as_str(), "[hidden]");
+    }
+    assert_eq!(Text::config_value("retention.ms", "1").as_str(), "1");
+}
