@@ -6,6 +6,7 @@ mod entrances;
 mod from_kafka;
 mod listener_keys;
 mod listeners;
+mod unsecured_validator;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;

@@ -1,0 +1,17 @@
+//! Messages that may contain untrusted text.
+
+pub(crate) use tailwater_security::escape::one_line;
+
+/// Prints a message to standard error. Its further lines are marked, so that none can pass for another message.
+pub(crate) fn print_notice(message: &str) {
+    let lines: Vec<String> = message.lines().map(one_line).collect();
+    eprintln!("{}", lines.join("\n  | "));
+}
+
+/// Like `eprintln!`, for messages that may contain untrusted text.
+macro_rules! notice {
+    ($($arguments:tt)*) => {
+        $crate::escape::print_notice(&format!($($arguments)*))
+    };
+}
+pub(crate) use notice;
