@@ -17,6 +17,7 @@ static BOTH: LazyLock<(Arc<ServerConfig>, Arc<ClientConfig>)> = LazyLock::new(||
     let server = ServerTls {
         chain: text(made.cert.pem()),
         key: text(made.signing_key.serialize_pem()),
+        key_password: None,
         trust: None,
         client_auth: ClientAuth::None,
         versions: Vec::new(),

@@ -204,6 +204,7 @@ mod tests {
         let server = ServerTls {
             chain: text(made.cert.pem()),
             key: text(made.signing_key.serialize_pem()),
+            key_password: None,
             trust: None,
             client_auth: ClientAuth::None,
             versions: Vec::new(),

@@ -303,6 +303,7 @@ mod tests {
         let tls = ServerTls {
             chain: file("server.pem"),
             key: file("server-key.pem"),
+            key_password: None,
             trust: None,
             client_auth: tailwater_security::tls::ClientAuth::None,
             versions: Vec::new(),

@@ -1,55 +1,124 @@
-//! Certificates and private keys out of files, PEM or PKCS#12, or out of a configuration's own text.
+//! Keystores and truststores: PEM, PKCS#12 and JKS files, and PEM text from a configuration.
+//!
+//! No error contains input other than a file name or an algorithm's OID. The errors of parsing libraries are
+//! dropped for that reason: some quote their input.
 
+mod jks;
+mod pem;
+mod pkcs12;
+
+use std::fmt;
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
-use p12_keystore::{KeyStore, KeyStoreEntry, Pkcs12ImportPolicy};
-use rustls::RootCertStore;
-use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-/// Where certificates or keys are.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The size limit of a file. A bundle of all public CAs is about 250 kB.
+const FILE_BYTES_MAX: u64 = 16 << 20;
+
+/// The source of certificates or private keys.
+#[derive(Clone, PartialEq, Eq)]
 pub enum Keystore {
-    /// In that file: PEM, or PKCS#12 with its password.
+    /// A PEM, PKCS#12 or JKS file, with its store password. The format is detected from the content.
     File(PathBuf, Option<Secret>),
-    /// Here, in PEM: `ssl.keystore.key` and its like hold it themselves.
+    /// PEM text, as in `ssl.keystore.key`.
     Text(Secret),
 }
 
-/// Text that is shown to nobody.
+impl fmt::Debug for Keystore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Keystore").field(&self.name()).finish()
+    }
+}
+
+/// Text that `Debug` does not print.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(pub String);
 
-impl std::fmt::Debug for Secret {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Secret")
     }
 }
 
-/// The first bytes of a Java keystore.
-const JKS_MAGIC: [u8; 4] = [0xfe, 0xed, 0xfe, 0xed];
-/// The first byte of a PKCS#12 keystore: a DER sequence. PEM is text.
-const DER_SEQUENCE: u8 = 0x30;
+/// The entries of a store, as `java.security.KeyStore` presents them.
+#[derive(Default)]
+pub(crate) struct Entries {
+    /// The private keys.
+    pub(crate) keys: Vec<KeyEntry>,
+    /// Trusted certificate entries. In PEM, all certificates in their order.
+    pub(crate) certificates: Vec<CertificateDer<'static>>,
+}
+
+/// A private key entry.
+pub(crate) struct KeyEntry {
+    key: StoredKey,
+    /// The key's own certificate first. Empty in PEM, which does not link keys to certificates.
+    pub(crate) chain: Vec<CertificateDer<'static>>,
+}
+
+/// A private key as it is stored. Decryption is deferred, because a truststore is read without a key password.
+enum StoredKey {
+    Plain(PrivateKeyDer<'static>),
+    /// An `EncryptedPrivateKeyInfo` (RFC 5958) from PEM or PKCS#12.
+    Pkcs8(Vec<u8>),
+    /// An `EncryptedPrivateKeyInfo` from JKS or JCEKS.
+    Jks(Vec<u8>),
+    /// OpenSSL's traditional PEM encryption (`Proc-Type: 4,ENCRYPTED`).
+    TraditionalPem,
+}
+
+/// The reason why a store or a key cannot be read.
+#[derive(Debug, PartialEq, Eq)]
+enum StoreError {
+    MalformedPem,
+    MalformedPkcs12,
+    MalformedJks,
+    MalformedKey,
+    StorePasswordMissing,
+    StorePasswordWrong,
+    KeyPasswordMissing,
+    KeyPasswordWrong,
+    UnsupportedPkcs12,
+    UnsupportedJceks,
+    UnsupportedKeyEncryption,
+}
 
 impl Keystore {
-    /// A file without a password.
+    /// Refers to a file without a password.
     pub fn file(path: impl Into<PathBuf>) -> Self {
         Self::File(path.into(), None)
     }
 
-    /// How people know it.
+    /// Returns the name for messages. Key material given in place of a path is hidden.
     pub(crate) fn name(&self) -> String {
-        match self {
-            Self::File(path, _) => path.display().to_string(),
-            Self::Text(_) => "the configuration".to_owned(),
+        let Self::File(path, _) = self else {
+            return "the inline PEM value".to_owned();
+        };
+        let name = path.display().to_string();
+        // The prefixes are those of DER and of PEM in Base64.
+        let is_base64 = name.len() >= 64
+            && ["MI", "MH", "MC", "ME", "LS0t"]
+                .iter()
+                .any(|start| name.starts_with(start));
+        if is_base64 || name.contains("-----") || name.contains('\n') {
+            return "[hidden: PEM or Base64 text where a file name is expected]".to_owned();
         }
+        name
     }
 
-    /// The file, if it is one.
+    /// Returns the path, if the store is a file.
     pub fn path(&self) -> Option<&Path> {
         match self {
             Self::File(path, _) => Some(path),
             Self::Text(_) => None,
+        }
+    }
+
+    fn password(&self) -> Option<&str> {
+        match self {
+            Self::File(_, Some(Secret(password))) => Some(password),
+            _ => None,
         }
     }
 
@@ -58,96 +127,130 @@ impl Keystore {
         reason = "read before any shard runs, and later on a thread of its own"
     )]
     fn bytes(&self) -> Result<Vec<u8>, String> {
-        let (bytes, name) = match self {
+        let path = match self {
             Self::Text(Secret(text)) => return Ok(text.clone().into_bytes()),
-            Self::File(path, _) => (std::fs::read(path), path.display()),
+            Self::File(path, _) => path,
         };
-        let bytes = bytes.map_err(|error| format!("cannot read {name}: {error}"))?;
-        if bytes.starts_with(&JKS_MAGIC) {
+        let mut bytes = Vec::new();
+        let read = std::fs::File::open(path)
+            .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
+        let name = self.name();
+        match read {
+            Err(error) => Err(format!("cannot read {name}: {error}")),
+            Ok(count) if count as u64 > FILE_BYTES_MAX => {
+                Err(format!("{name} is larger than {FILE_BYTES_MAX} bytes"))
+            }
+            Ok(_) => Ok(bytes),
+        }
+    }
+
+    /// Reads and parses the store.
+    pub(crate) fn entries(&self) -> Result<Entries, String> {
+        let bytes = self.bytes()?;
+        let entries = if jks::has_magic(&bytes) {
+            jks::parse(&bytes, self.password())
+        } else if pkcs12::has_magic(&bytes) {
+            pkcs12::parse(&bytes, self.password())
+        } else {
+            pem::parse(&bytes)
+        };
+        entries.map_err(|error| self.describe(&error))
+    }
+
+    /// Decrypts a key of this store with `ssl.key.password`, or else with the store password.
+    pub(crate) fn private_key(
+        &self,
+        entry: &KeyEntry,
+        key_password: Option<&Secret>,
+    ) -> Result<PrivateKeyDer<'static>, String> {
+        let decrypt = |password: &str| match &entry.key {
+            StoredKey::Plain(key) => Ok(key.clone_key()),
+            StoredKey::Pkcs8(encrypted) => pkcs12::decrypt_key(encrypted, password),
+            StoredKey::Jks(encrypted) => jks::decrypt_key(encrypted, password),
+            StoredKey::TraditionalPem => Err(StoreError::UnsupportedKeyEncryption),
+        };
+        let key = match (key_password, self.password()) {
+            // keytool ignores -keypass when it writes PKCS#12, so the store password is tried too.
+            (Some(Secret(password)), Some(fallback)) => {
+                decrypt(password).or_else(|_| decrypt(fallback))
+            }
+            (Some(Secret(password)), None) => decrypt(password),
+            (None, password) => {
+                decrypt(password.unwrap_or_default()).map_err(|error| match error {
+                    StoreError::KeyPasswordWrong => StoreError::KeyPasswordMissing,
+                    other => other,
+                })
+            }
+        };
+        key.map_err(|error| self.describe(&error))
+    }
+
+    /// Returns what Java's `TrustManagerFactory` trusts: every trusted certificate entry, and of a private key
+    /// entry only the key's own certificate, not the CAs in its chain.
+    pub(crate) fn trusted_certificates(&self) -> Result<Vec<CertificateDer<'static>>, String> {
+        let Entries {
+            keys,
+            mut certificates,
+        } = self.entries()?;
+        certificates.extend(
+            keys.into_iter()
+                .filter_map(|entry| entry.chain.into_iter().next()),
+        );
+        if certificates.is_empty() {
             return Err(format!(
-                "{name} is a keystore in Java's own format, and this broker reads PEM and PKCS#12: `keytool \
-                 -importkeystore -srckeystore {name} -destkeystore server.p12 -deststoretype PKCS12` makes one"
+                "there is no certificate in {} that is marked as trusted; use the CA's PEM file as the truststore, \
+                 or import it: `keytool -importcert -noprompt -alias ca -file ca.pem -keystore truststore.p12`",
+                self.name()
             ));
         }
-        Ok(bytes)
+        Ok(certificates)
     }
 
-    /// A PKCS#12 keystore, if these bytes are one.
-    fn pkcs12(&self, bytes: &[u8]) -> Result<Option<KeyStore>, String> {
-        if bytes.first() != Some(&DER_SEQUENCE) {
-            return Ok(None);
-        }
-        let password = match self {
-            Self::File(_, Some(Secret(password))) => password,
-            _ => "",
+    fn describe(&self, error: &StoreError) -> String {
+        let name = self.name();
+        let file = if self.path().is_some() {
+            &name
+        } else {
+            "key.pem"
         };
-        let store = KeyStore::from_pkcs12(bytes, password, Pkcs12ImportPolicy::Relaxed);
-        let store = store.map_err(|error| {
-            format!(
-                "the keystore {} cannot be opened with the password that is set (ssl.keystore.password, \
-                 ssl.truststore.password): {error}",
-                self.name()
-            )
-        })?;
-        Ok(Some(store))
-    }
-
-    /// All certificates; of a keystore with a key those that belong to it, the key's own first.
-    pub(crate) fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, String> {
-        let bytes = self.bytes()?;
-        let all: Vec<_> = match self.pkcs12(&bytes)? {
-            None => {
-                let all: Result<_, _> = CertificateDer::pem_slice_iter(&bytes).collect();
-                all.map_err(|error| format!("{}: {error}", self.name()))?
-            }
-            Some(store) => of_keystore(&store),
-        };
-        match all.is_empty() {
-            true => Err(format!("there is no certificate in {}", self.name())),
-            false => Ok(all),
-        }
-    }
-
-    /// The private key.
-    pub(crate) fn key(&self) -> Result<PrivateKeyDer<'static>, String> {
-        let bytes = self.bytes()?;
-        if let Some(store) = self.pkcs12(&bytes)? {
-            let (_, chain) = store
-                .private_key_chain()
-                .ok_or_else(|| format!("there is no private key in {}", self.name()))?;
-            let key = PrivateKeyDer::try_from(chain.key().as_der().to_vec());
-            return key.map_err(|error| format!("the key in {}: {error}", self.name()));
-        }
-        let is_locked = String::from_utf8_lossy(&bytes).contains("ENCRYPTED");
-        PrivateKeyDer::from_pem_slice(&bytes).map_err(|_| match is_locked {
-            true => format!(
-                "the key in {} is locked with a password: `openssl pkey` opens it; keep the file readable by \
-                 the broker's user alone",
-                self.name()
+        let keytool = format!(
+            "`keytool -importkeystore -srckeystore {file} -destkeystore converted.p12 -deststoretype PKCS12`"
+        );
+        match error {
+            StoreError::MalformedPem => format!(
+                "{name} is malformed PEM: a block needs a BEGIN marker, Base64 data and a matching END marker"
             ),
-            false => format!("there is no private key in {}", self.name()),
-        })
-    }
-
-    /// The certificates, as those whose signatures are trusted.
-    pub(crate) fn roots(&self) -> Result<RootCertStore, String> {
-        let mut roots = RootCertStore::empty();
-        for certificate in self.certificates()? {
-            let added = roots.add(certificate);
-            added.map_err(|error| format!("a certificate in {}: {error}", self.name()))?;
+            StoreError::MalformedPkcs12 => format!(
+                "{name} is neither PEM nor DER-encoded PKCS#12; convert a BER-encoded keystore with {keytool}, \
+                 a DER certificate with `openssl x509 -inform DER -in {file} -out converted.pem`"
+            ),
+            StoreError::MalformedJks => format!("the JKS keystore {name} is truncated or corrupt"),
+            StoreError::MalformedKey => format!("the encrypted private key in {name} is corrupt"),
+            StoreError::StorePasswordMissing => format!(
+                "the certificates in {name} are encrypted: set ssl.keystore.password or ssl.truststore.password"
+            ),
+            StoreError::StorePasswordWrong => format!(
+                "the integrity check of {name} failed: ssl.keystore.password or ssl.truststore.password is \
+                 wrong, or the file is corrupt"
+            ),
+            StoreError::KeyPasswordMissing => {
+                format!("the private key in {name} is encrypted: set ssl.key.password")
+            }
+            StoreError::KeyPasswordWrong => {
+                format!("cannot decrypt the private key in {name}: ssl.key.password is wrong")
+            }
+            StoreError::UnsupportedPkcs12 => format!(
+                "{name} uses an unsupported cipher or MAC, or more than 1,000,000 iterations; convert it to PEM \
+                 with `openssl pkcs12 -legacy -in {file} -out converted.pem`"
+            ),
+            StoreError::UnsupportedJceks => format!(
+                "{name} is a JCEKS keystore with keys, whose encryption is not supported; convert it with {keytool}"
+            ),
+            StoreError::UnsupportedKeyEncryption => format!(
+                "the private key in {name} uses an unsupported encryption scheme (based on MD5, DES or RC4, or \
+                 with more than 1,000,000 iterations); convert it with `openssl pkcs8 -topk8 -v2 aes-256-cbc \
+                 -provider default -provider legacy -in {file} -out converted-key.pem`"
+            ),
         }
-        Ok(roots)
     }
-}
-
-fn of_keystore(store: &KeyStore) -> Vec<CertificateDer<'static>> {
-    let der = |certificate: &p12_keystore::Certificate| certificate.as_der().to_vec().into();
-    if let Some((_, chain)) = store.private_key_chain() {
-        return chain.certs().iter().map(der).collect();
-    }
-    let trusted = store.entries().filter_map(|(_, entry)| match entry {
-        KeyStoreEntry::Certificate(certificate) => Some(der(certificate)),
-        _ => None,
-    });
-    trusted.collect()
 }

@@ -10,6 +10,7 @@
 
 mod acl;
 mod acls;
+mod asn1;
 mod judge;
 mod mapping;
 mod oauth_bearer;

@@ -1,181 +1,213 @@
-//! `ssl.principal.mapping.rules`: from a certificate's distinguished name to a user's.
+//! `ssl.principal.mapping.rules`: from a certificate's distinguished name to a principal name (KIP-371).
+//!
+//! A rule gives the same name as Kafka's `SslPrincipalMapper`, or is rejected at startup. `testdata/mapping.jsonl`
+//! has Kafka's results.
 
-use regex::{Captures, Regex};
+mod pattern;
+mod replacement;
 
-/// The rules, the first that fits counting.
+use self::pattern::Pattern;
+use self::replacement::Replacement;
+
+/// The length limit of a name that patterns are applied to. The search is quadratic in the worst case.
+const NAME_BYTES_MAX: usize = 2048;
+/// The characters that Java's `.` and `$` treat specially.
+const LINE_TERMINATORS: [char; 5] = ['\n', '\r', '\u{85}', '\u{2028}', '\u{2029}'];
+
+/// A list of mapping rules, of which the first that matches applies.
 #[derive(Clone, Debug)]
 pub struct Mapping(Vec<Rule>);
 
 #[derive(Clone, Debug)]
 enum Rule {
-    /// The name as it is.
+    /// The distinguished name itself.
     Default,
     Replace {
-        pattern: Regex,
-        replacement: String,
+        pattern: Pattern,
+        replacement: Replacement,
         case: Case,
     },
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Case {
-    AsIs,
+    Unchanged,
     Lower,
     Upper,
 }
 
 impl Mapping {
-    /// Reads `RULE:PATTERN/REPLACEMENT/[LU]` and `DEFAULT`, with commas between them. In a pattern `\/` is a
-    /// slash.
+    /// Parses a comma-separated list of `RULE:PATTERN/REPLACEMENT/[LU]` and `DEFAULT`. `\/` is a literal slash.
     ///
     /// # Errors
-    /// A sentence with the rule that cannot be read.
+    /// A message with the rule that is malformed, or that uses a construct whose result could differ from Java's.
     pub fn parse(text: &str) -> Result<Self, String> {
+        let is_separator = |character: char| character == ',' || character.is_ascii_whitespace();
         let mut rules = Vec::new();
-        let mut rest = text.trim();
+        let mut rest = text.trim_start_matches(is_separator);
         while !rest.is_empty() {
-            rest = match rest.strip_prefix("RULE:") {
-                Some(rule) => {
-                    let wrong = || format!("expected RULE:PATTERN/REPLACEMENT/, not `{rest}`");
-                    let (pattern, rule) = part(rule).ok_or_else(wrong)?;
-                    let (replacement, rule) = part(rule).ok_or_else(wrong)?;
-                    let (case, rule) = match rule.chars().next() {
-                        Some('L') => (Case::Lower, &rule[1..]),
-                        Some('U') => (Case::Upper, &rule[1..]),
-                        _ => (Case::AsIs, rule),
-                    };
-                    let pattern = Regex::new(&format!("^(?:{pattern})$"))
-                        .map_err(|error| format!("`{pattern}` is no expression: {error}"))?;
-                    let replacement = replacement.to_owned();
-                    rules.push(Rule::Replace {
-                        pattern,
-                        replacement,
-                        case,
-                    });
-                    rule
-                }
-                None => {
-                    let wrong = || format!("expected DEFAULT or RULE:..., not `{rest}`");
-                    rules.push(Rule::Default);
-                    rest.strip_prefix("DEFAULT").ok_or_else(wrong)?
-                }
-            };
-            rest = rest.trim_start();
-            if !rest.is_empty() {
-                let next = rest.strip_prefix(',');
-                rest = next.ok_or_else(|| format!("expected a comma before `{rest}`"))?;
-                rest = rest.trim_start();
+            let invalid =
+                |reason: &str| format!("ssl.principal.mapping.rules: {reason} at `{rest}`");
+            let (rule, after) = Rule::parse(rest).map_err(|reason| invalid(&reason))?;
+            let after = after.trim_ascii_start();
+            if !after.is_empty() && !after.starts_with(',') {
+                return Err(invalid("expected a comma after the rule"));
             }
+            rules.push(rule);
+            rest = after.trim_start_matches(is_separator);
         }
         Ok(Self(rules))
     }
 
-    /// The user's name; none if no rule fits, and then nobody is let in.
+    /// Maps a distinguished name to a principal name, which is never empty.
+    ///
+    /// `None` is an authentication failure: no rule matches, the result is empty, or a pattern would have to be
+    /// applied to a name that contains a line terminator or is longer than 2048 bytes.
     pub fn name_of(&self, distinguished: &str) -> Option<String> {
-        self.0.iter().find_map(|rule| match rule {
-            Rule::Default => Some(distinguished.to_owned()),
-            Rule::Replace {
+        let is_matchable =
+            distinguished.len() <= NAME_BYTES_MAX && !distinguished.contains(LINE_TERMINATORS);
+        for rule in &self.0 {
+            let name = match rule {
+                Rule::Default => distinguished.to_owned(),
+                Rule::Replace { .. } if !is_matchable => return None,
+                Rule::Replace { pattern, .. } if !pattern.matches(distinguished) => continue,
+                Rule::Replace {
+                    pattern,
+                    replacement,
+                    case,
+                } => {
+                    let name = pattern.replace_all(distinguished, replacement);
+                    match case {
+                        Case::Unchanged => name,
+                        Case::Lower => name.to_lowercase(),
+                        Case::Upper => name.to_uppercase(),
+                    }
+                }
+            };
+            return Some(name).filter(|name| !name.is_empty());
+        }
+        None
+    }
+}
+
+impl Rule {
+    /// Parses the rule at the start of `text`, and returns the remaining text too.
+    fn parse(text: &str) -> Result<(Self, &str), String> {
+        const SYNTAX: &str = "expected DEFAULT or RULE:PATTERN/REPLACEMENT/[LU]";
+        if let Some(rest) = text.strip_prefix("DEFAULT") {
+            return Ok((Self::Default, rest));
+        }
+        let (pattern, rest) = text
+            .strip_prefix("RULE:")
+            .and_then(split_at_slash)
+            .ok_or(SYNTAX)?;
+        let (replacement, rest) = split_at_slash(rest).ok_or(SYNTAX)?;
+        let (case, rest) = match rest.split_at_checked(1) {
+            Some(("L", rest)) => (Case::Lower, rest),
+            Some(("U", rest)) => (Case::Upper, rest),
+            _ => (Case::Unchanged, rest),
+        };
+        let pattern = Pattern::compile(pattern)?;
+        let replacement = Replacement::parse(replacement, pattern.group_names())?;
+        Ok((
+            Self::Replace {
                 pattern,
                 replacement,
                 case,
-            } => {
-                let groups = pattern.captures(distinguished)?;
-                let name = replaced(&groups, replacement);
-                Some(match case {
-                    Case::AsIs => name,
-                    Case::Lower => name.to_lowercase(),
-                    Case::Upper => name.to_uppercase(),
-                })
-            }
-        })
+            },
+            rest,
+        ))
     }
 }
 
-/// Up to the next slash that has no backslash before it, and what follows it.
-fn part(text: &str) -> Option<(&str, &str)> {
+/// Splits at the first slash that is not escaped.
+fn split_at_slash(text: &str) -> Option<(&str, &str)> {
     let mut escaped = false;
-    let end = text.find(|letter| {
-        let ends = letter == '/' && !escaped;
-        escaped = letter == '\\' && !escaped;
-        ends
+    let end = text.find(|character| {
+        let is_end = character == '/' && !escaped;
+        escaped = character == '\\' && !escaped;
+        is_end
     })?;
     Some((&text[..end], &text[end + 1..]))
-}
-
-/// As Java replaces: `$1` is a group, of as many digits as there are groups; a group that there is not stands as
-/// it is written; a backslash takes the next letter as it is.
-fn replaced(groups: &Captures<'_>, replacement: &str) -> String {
-    let mut name = String::new();
-    let mut rest = replacement.chars().peekable();
-    while let Some(letter) = rest.next() {
-        match letter {
-            '\\' => name.extend(rest.next()),
-            '$' => {
-                let mut group = None;
-                while let Some(digit) = rest.peek().and_then(|digit| digit.to_digit(10)) {
-                    let longer = group.unwrap_or(0) * 10 + digit as usize;
-                    if longer >= groups.len() {
-                        break;
-                    }
-                    group = Some(longer);
-                    rest.next();
-                }
-                match group {
-                    Some(group) => {
-                        name.push_str(groups.get(group).map_or("", |found| found.as_str()));
-                    }
-                    None => name.push('$'),
-                }
-            }
-            letter => name.push(letter),
-        }
-    }
-    name
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    /// Each line is `[rules, distinguished name, Kafka's result]`; the result is null if Kafka throws.
+    fn vectors(lines: &str) -> impl Iterator<Item = (String, String, Option<String>)> {
+        lines
+            .lines()
+            .map(|line| serde_json::from_str(line).unwrap())
+    }
+
     #[test]
-    fn the_examples_of_kafkas_documentation() {
-        let rules = "RULE:^CN=(.*?),OU=ServiceUsers.*$/$1/,\
-                     RULE:^CN=(.*?),OU=(.*?),O=(.*?),L=(.*?),ST=(.*?),C=(.*?)$/$1@$2/L,\
-                     RULE:^.*[Cc][Nn]=([a-zA-Z0-9.]*).*$/$1/L, DEFAULT";
-        let mapping = Mapping::parse(rules).unwrap();
-        for (from, to) in [
-            (
-                "CN=serviceuser,OU=ServiceUsers,O=Unknown,L=Unknown,ST=Unknown,C=Unknown",
-                "serviceuser",
-            ),
-            (
-                "CN=adminUser,OU=Admin,O=Unknown,L=Unknown,ST=Unknown,C=Unknown",
-                "adminuser@admin",
-            ),
-            ("OU=JavaTeam,CN=Duke", "duke"),
-            ("OU=JavaTeam", "OU=JavaTeam"),
-        ] {
-            assert_eq!(mapping.name_of(from).as_deref(), Some(to));
+    fn maps_names_as_kafka_does() {
+        for (rules, name, expected) in vectors(include_str!("../testdata/mapping.jsonl")) {
+            let mapped = Mapping::parse(&rules).map(|mapping| mapping.name_of(&name));
+            match expected.filter(|expected| !expected.is_empty()) {
+                Some(expected) => assert_eq!(mapped, Ok(Some(expected)), "{rules} on {name}"),
+                None => assert_eq!(mapped.ok().flatten(), None, "{rules} on {name}"),
+            }
         }
     }
 
     #[test]
-    fn groups_that_there_are_not_stand_as_written_and_slashes_can_be_meant() {
-        let mapping = Mapping::parse(r"RULE:^CN=(\w+)\/x$/$1$2-$10/U").unwrap();
-        assert_eq!(mapping.name_of("CN=a/x").as_deref(), Some("A$2-A0"));
-        assert_eq!(mapping.name_of("CN=b"), None);
+    fn rejects_constructs_whose_result_could_differ_from_java() {
+        for pattern in [
+            r"(?=C).*",
+            r"(?<!x).*",
+            r"(.)\1",
+            r"(?<a>.)\k<a>",
+            r".*+",
+            r"(?>.*)",
+            r"\bCN.*",
+            r"(?x)C N",
+            r"(?iu)cn",
+            r"(?U)\w",
+            r"(?m)^C",
+            r"[a-z&&[^b]]",
+            r"[[:alpha:]]",
+            r"(a*)*",
+            r"(?:(a)b)*",
+            r"(?i)\p{Lower}",
+            r"a{2}{3}",
+            r"(?:.{1000}){1000}",
+        ] {
+            let error = Mapping::parse(&format!("RULE:{pattern}/x/")).unwrap_err();
+            assert!(
+                error.contains("ssl.principal.mapping.rules") && error.contains(pattern),
+                "{error}"
+            );
+        }
+        assert!(Mapping::parse(&format!("RULE:{}/x/", "(".repeat(100_000))).is_err());
     }
 
     #[test]
-    fn what_is_no_rule_is_refused() {
-        for wrong in [
+    fn rejects_rules_that_kafka_fails_on() {
+        for rules in [
             "RULE:a/b",
             "RULE:(/b/",
             "EVERYBODY",
             "DEFAULT DEFAULT",
-            "RULE:a",
+            "RULE:a/b/l",
+            "RULE:a/$1/",
+            "RULE:(a)/${x}/",
+            "RULE:(a)/$/",
+            "RULE:(a)/$2$3/",
+            "RULE:(?P<x>a)/b/",
         ] {
-            assert!(Mapping::parse(wrong).is_err(), "{wrong}");
+            assert!(Mapping::parse(rules).is_err(), "{rules}");
         }
+    }
+
+    #[test]
+    fn patterns_are_not_applied_to_long_or_multiline_names() {
+        let mapping = Mapping::parse("RULE:^CN=([^,]*)$/$1/,DEFAULT").unwrap();
+        let name = |bytes: usize| format!("CN={}", "a".repeat(bytes - 3));
+        assert!(mapping.name_of(&name(NAME_BYTES_MAX)).is_some());
+        assert_eq!(mapping.name_of(&name(NAME_BYTES_MAX + 1)), None);
+        assert_eq!(mapping.name_of("CN=admin\n"), None);
     }
 }

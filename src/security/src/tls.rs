@@ -1,62 +1,81 @@
-//! TLS of a listener and of a client, and who a certificate is of.
+//! TLS configuration of listeners and clients, and the subject of a peer's certificate.
+//!
+//! Errors name files and settings, and never contain keys or passwords.
 
-use std::fmt::Write as _;
+mod identity;
+mod subject;
+#[cfg(test)]
+mod tests;
+mod trust;
+mod v1;
+mod verifier;
+
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-pub use crate::keystore::{Keystore, Secret};
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, ring as provider};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::server::WebPkiClientVerifier;
-use rustls::server::danger::ClientCertVerifier;
-use rustls::{ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion};
+use rustls::crypto::{CryptoProvider, ring as provider};
+use rustls::pki_types::CertificateDer;
+use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
+
+use self::identity::Identities;
+pub use self::subject::distinguished_name;
+use self::trust::Trust;
+use self::verifier::{ClientVerifier, HostnameCheck, ServerVerifier};
+pub use crate::keystore::{Keystore, Secret};
 
 /// `ssl.client.auth`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ClientAuth {
-    /// Clients show no certificate.
+    /// Clients are not asked for a certificate.
     #[default]
     None,
-    /// They may show one.
+    /// A certificate is optional, but must be trusted if there is one.
     Requested,
-    /// They have to.
+    /// A trusted certificate is required.
     Required,
 }
 
-/// What a listener needs to encrypt.
+/// The TLS settings of a listener.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerTls {
-    /// Its certificate and those up to the authority's.
+    /// The listener's certificate chain.
     pub chain: Keystore,
-    /// Its private key.
+    /// The listener's private key.
     pub key: Keystore,
-    /// Whose certificates clients may show.
+    /// `ssl.key.password`; defaults to the store password.
+    pub key_password: Option<Secret>,
+    /// The truststore for client certificates.
     pub trust: Option<Keystore>,
-    /// Whether they have to.
+    /// Whether clients must present a certificate.
     pub client_auth: ClientAuth,
-    /// `ssl.enabled.protocols`: `TLSv1.2`, `TLSv1.3`.
+    /// `ssl.enabled.protocols`; empty means `TLSv1.2` and `TLSv1.3`.
     pub versions: Vec<String>,
-    /// `ssl.cipher.suites`; empty means all good ones.
+    /// `ssl.cipher.suites`; empty means all supported ones.
     pub ciphers: Vec<String>,
 }
 
-/// Java's name of a cipher suite.
+fn parse_certificate(der: &[u8]) -> Option<X509Certificate<'_>> {
+    X509Certificate::from_der(der)
+        .ok()
+        .map(|(_, certificate)| certificate)
+}
+
+/// Returns Java's name of a cipher suite.
 fn java_name(suite: &rustls::SupportedCipherSuite) -> String {
     format!("{:?}", suite.suite()).replacen("TLS13_", "TLS_", 1)
 }
 
-/// What encrypts: all good cipher suites, or those of Java's names.
+/// Builds the crypto provider, restricted to the cipher suites with these Java names unless there are none.
 pub(crate) fn ring_provider(ciphers: &[String]) -> Result<Arc<CryptoProvider>, String> {
     #[expect(
         deprecated,
         reason = "see docs/decisions/security.md for why it is ring"
     )]
     let mut crypto = provider::default_provider();
-    // Every client has one of these. With P-384 there a stranger could have us work ten times as much.
+    // Every client supports one of these. P-384 would let an unauthenticated peer cause ten times the CPU time.
     crypto.kx_groups = vec![provider::kx_group::X25519, provider::kx_group::SECP256R1];
-    // The same of what a byte costs.
+    // AES-128 is the cheapest per byte.
     crypto
         .cipher_suites
         .sort_by_key(|suite| !java_name(suite).contains("AES_128"));
@@ -66,7 +85,7 @@ pub(crate) fn ring_provider(ciphers: &[String]) -> Result<Arc<CryptoProvider>, S
         crypto.cipher_suites.retain(is_wanted);
         if crypto.cipher_suites.is_empty() {
             return Err(format!(
-                "of ssl.cipher.suites there are: {}",
+                "ssl.cipher.suites names no supported cipher suite; supported are {}",
                 known.join(", ")
             ));
         }
@@ -74,106 +93,113 @@ pub(crate) fn ring_provider(ciphers: &[String]) -> Result<Arc<CryptoProvider>, S
     Ok(Arc::new(crypto))
 }
 
+/// Parses `ssl.enabled.protocols`. Obsolete versions may be listed but stay disabled, as in current JVMs.
 fn versions(names: &[String]) -> Result<Vec<&'static SupportedProtocolVersion>, String> {
-    let version = |name: &String| match name.as_str() {
-        "TLSv1.2" => Ok(&rustls::version::TLS12),
-        "TLSv1.3" => Ok(&rustls::version::TLS13),
-        other => Err(format!(
-            "`{other}` is no version that is safe: TLSv1.2 and TLSv1.3 are"
-        )),
+    if names.is_empty() {
+        return Ok(rustls::ALL_VERSIONS.to_vec());
+    }
+    let unsupported = || {
+        format!(
+            "ssl.enabled.protocols={}: only TLSv1.2 and TLSv1.3 are supported",
+            names.join(",")
+        )
     };
-    match names.is_empty() {
-        true => Ok(rustls::ALL_VERSIONS.to_vec()),
-        false => names.iter().map(version).collect(),
+    let mut versions = Vec::new();
+    for name in names {
+        match name.as_str() {
+            "TLSv1.2" => versions.push(&rustls::version::TLS12),
+            "TLSv1.3" => versions.push(&rustls::version::TLS13),
+            "TLSv1.1" | "TLSv1" | "SSLv3" | "SSLv2Hello" => {}
+            _ => return Err(unsupported()),
+        }
+    }
+    match versions.is_empty() {
+        true => Err(unsupported()),
+        false => Ok(versions),
     }
 }
 
+fn incompatible_versions(error: rustls::Error) -> String {
+    format!("ssl.cipher.suites has no cipher suite for ssl.enabled.protocols: {error}")
+}
+
 impl ServerTls {
-    /// Reads everything and checks that it belongs together.
+    /// Reads the stores and checks that the key matches the certificate.
     ///
     /// # Errors
-    /// One sentence, with the file that it is about.
+    /// A message that names the file or the setting at fault.
     pub fn load(&self) -> Result<Arc<ServerConfig>, String> {
         let crypto = ring_provider(&self.ciphers)?;
         let builder = ServerConfig::builder_with_provider(Arc::clone(&crypto))
             .with_protocol_versions(&versions(&self.versions)?)
-            .map_err(|error| error.to_string())?;
-        let builder = builder.with_client_cert_verifier(self.client_verifier(crypto)?);
-        let config = builder.with_single_cert(self.chain.certificates()?, self.key.key()?);
-        let mut config = config.map_err(|error| {
-            let (chain, key) = (self.chain.name(), self.key.name());
-            format!("the certificate in {chain} and the key in {key}: {error}")
-        })?;
-        // What comes back with a ticket is spared the dear half of a handshake.
+            .map_err(incompatible_versions)?;
+        let builder = match (self.client_auth, &self.trust) {
+            (ClientAuth::None, _) => builder.with_no_client_auth(),
+            (_, None) => {
+                return Err("ssl.client.auth needs a truststore: set ssl.truststore.location or tls-client-ca".to_owned());
+            }
+            (client_auth, Some(store)) => {
+                builder.with_client_cert_verifier(Arc::new(ClientVerifier {
+                    trust: Trust::load(store)?,
+                    is_required: client_auth == ClientAuth::Required,
+                    algorithms: crypto.signature_verification_algorithms,
+                }))
+            }
+        };
+        let identities =
+            Identities::load(&self.chain, &self.key, self.key_password.as_ref(), &crypto)?;
+        let mut config = builder.with_cert_resolver(Arc::new(identities));
+        // Session resumption saves the expensive half of a handshake.
         config.ticketer = provider::Ticketer::new().map_err(|error| error.to_string())?;
         config.send_tls13_tickets = 1;
         config.ignore_client_order = self.ciphers.is_empty();
         Ok(Arc::new(config))
     }
 
-    fn client_verifier(
-        &self,
-        crypto: Arc<CryptoProvider>,
-    ) -> Result<Arc<dyn ClientCertVerifier>, String> {
-        if self.client_auth == ClientAuth::None {
-            return Ok(WebPkiClientVerifier::no_client_auth());
-        }
-        let trust = self.trust.as_ref().ok_or_else(|| {
-            "ssl.client.auth needs to know whose certificates clients show: ssl.truststore.location, or \
-             tls-client-ca"
-                .to_owned()
-        })?;
-        let roots = Arc::new(trust.roots()?);
-        let verifier = WebPkiClientVerifier::builder_with_provider(roots, crypto);
-        let verifier = match self.client_auth {
-            ClientAuth::Requested => verifier.allow_unauthenticated(),
-            _ => verifier,
-        };
-        verifier.build().map_err(|error| error.to_string())
-    }
-
-    /// The same with the certificate and the key that are in that file, as `ssl.keystore.location` names it.
+    /// Returns the same settings with another `ssl.keystore.location`. The passwords stay the same.
     pub fn with_keystore(&self, file: &str) -> Self {
+        if self.chain.path() == Some(Path::new(file)) {
+            return self.clone();
+        }
         let password = match (&self.chain, &self.key) {
             (Keystore::File(_, password), _) | (_, Keystore::File(_, password)) => password.clone(),
             _ => None,
         };
-        let is_known = |store: &Keystore| store.path() == Some(Path::new(file));
         let keystore = Keystore::File(PathBuf::from(file), password);
         Self {
-            chain: if is_known(&self.chain) {
-                self.chain.clone()
-            } else {
-                keystore.clone()
-            },
-            key: if is_known(&self.chain) {
-                self.key.clone()
-            } else {
-                keystore
-            },
+            chain: keystore.clone(),
+            key: keystore,
             ..self.clone()
         }
     }
 
-    /// The files that it is made of: when one changes it is to be loaded anew.
+    /// Returns the files to watch: a change to one of them needs a reload.
     pub fn files(&self) -> impl Iterator<Item = &Path> {
         let all = [Some(&self.chain), Some(&self.key), self.trust.as_ref()];
         all.into_iter().flatten().filter_map(Keystore::path)
     }
 }
 
-/// What a client needs to trust a broker, and to show who it is.
+/// The TLS settings of a client.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClientTls {
-    /// Whose certificates brokers may show; none means those that the system trusts.
+    /// The truststore for broker certificates; `None` means the system's CAs.
     pub trust: Option<Keystore>,
-    /// The client's own certificate and key.
+    /// The client's certificate chain and private key.
     pub own: Option<(Keystore, Keystore)>,
-    /// Whether any certificate will do, whatever name it is for.
+    /// `ssl.key.password`; defaults to the store password.
+    pub key_password: Option<Secret>,
+    /// Whether any broker certificate is accepted.
     pub trusts_everybody: bool,
+    /// Whether a trusted certificate is accepted for any host: an empty `ssl.endpoint.identification.algorithm`.
+    pub skips_hostname_check: bool,
+    /// `ssl.enabled.protocols`; empty means `TLSv1.2` and `TLSv1.3`.
+    pub versions: Vec<String>,
+    /// `ssl.cipher.suites`; empty means all supported ones.
+    pub ciphers: Vec<String>,
 }
 
-/// Where systems keep the certificates that they trust.
+/// The locations of the system's CA bundle on common distributions.
 const SYSTEM_ROOTS: [&str; 4] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
@@ -182,212 +208,74 @@ const SYSTEM_ROOTS: [&str; 4] = [
 ];
 
 impl ClientTls {
-    /// Reads everything.
+    /// Reads the stores and checks that the key matches the certificate.
     ///
     /// # Errors
-    /// One sentence, with the file that it is about.
+    /// A message that names the file or the setting at fault.
     pub fn load(&self) -> Result<Arc<ClientConfig>, String> {
-        let crypto = ring_provider(&[])?;
-        let algorithms = crypto.signature_verification_algorithms;
-        let builder = ClientConfig::builder_with_provider(crypto)
-            .with_safe_default_protocol_versions()
-            .map_err(|error| error.to_string())?;
-        let builder = match self.trusts_everybody {
-            true => builder
-                .dangerous()
-                .with_custom_certificate_verifier(Arc::new(TrustsEverybody(algorithms))),
-            false => builder.with_root_certificates(self.roots()?),
-        };
-        let config = match &self.own {
+        let crypto = ring_provider(&self.ciphers)?;
+        let builder = ClientConfig::builder_with_provider(Arc::clone(&crypto))
+            .with_protocol_versions(&versions(&self.versions)?)
+            .map_err(incompatible_versions)?
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(self.verifier(&crypto)?));
+        Ok(Arc::new(match &self.own {
             None => builder.with_no_client_auth(),
-            Some((chain, key)) => builder
-                .with_client_auth_cert(chain.certificates()?, key.key()?)
-                .map_err(|error| format!("{}: {error}", chain.name()))?,
+            Some((chain, key)) => {
+                let identities = Identities::load(chain, key, self.key_password.as_ref(), &crypto)?;
+                builder.with_client_cert_resolver(Arc::new(identities))
+            }
+        }))
+    }
+
+    fn verifier(&self, crypto: &CryptoProvider) -> Result<ServerVerifier, String> {
+        let trust = match &self.trust {
+            _ if self.trusts_everybody => None,
+            Some(store) => Some(Trust::load(store)?),
+            None => {
+                let mut trust = Trust::default();
+                for certificate in Self::system_certificates() {
+                    // One malformed certificate must not disable the whole system bundle.
+                    let _added = trust.add(certificate);
+                }
+                Some(trust)
+            }
         };
-        Ok(Arc::new(config))
+        let hostname_check = match &self.trust {
+            _ if self.skips_hostname_check => HostnameCheck::Disabled,
+            Some(_) => HostnameCheck::AlternativeNamesOrCommonName,
+            None => HostnameCheck::AlternativeNames,
+        };
+        Ok(ServerVerifier {
+            trust,
+            hostname_check,
+            algorithms: crypto.signature_verification_algorithms,
+        })
     }
 
-    fn roots(&self) -> Result<RootCertStore, String> {
-        if let Some(trust) = &self.trust {
-            return trust.roots();
-        }
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(Self::system_certificates());
-        Ok(roots)
-    }
-
-    /// Those that this system trusts, if it has any.
+    /// Returns the trust anchors in `SSL_CERT_FILE`, or in the system's bundle if that variable is not set.
+    /// An unreadable `SSL_CERT_FILE` gives none: it may have been set to exclude the public CAs.
     pub(crate) fn system_certificates() -> Vec<CertificateDer<'static>> {
-        let named = std::env::var_os("SSL_CERT_FILE").map(PathBuf::from);
-        let usual = SYSTEM_ROOTS.iter().map(PathBuf::from);
-        let mut places = named.into_iter().chain(usual);
-        let found = places.find_map(|path| Keystore::file(path).certificates().ok());
+        let paths = match std::env::var_os("SSL_CERT_FILE").filter(|path| !path.is_empty()) {
+            Some(path) => vec![PathBuf::from(path)],
+            None => SYSTEM_ROOTS.map(PathBuf::from).to_vec(),
+        };
+        let found = paths
+            .into_iter()
+            .find_map(|path| Keystore::file(path).https_anchors().ok());
         found.unwrap_or_default()
     }
 }
 
-/// For who asked to trust anybody.
-#[derive(Debug)]
-struct TrustsEverybody(WebPkiSupportedAlgorithms);
-
-impl ServerCertVerifier for TrustsEverybody {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &rustls::DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        rustls::crypto::verify_tls12_signature(message, certificate, signed, &self.0)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &rustls::DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        rustls::crypto::verify_tls13_signature(message, certificate, signed, &self.0)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<rustls::SignatureScheme> {
-        self.0.supported_schemes()
-    }
-}
-
-/// Whom a certificate is of, as Java writes it (RFC 2253): `CN=alice,OU=dev,O=acme`. None for one that cannot be
-/// read.
-pub fn distinguished_name(certificate: &[u8]) -> Option<String> {
-    let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
-    let mut name = String::new();
-    let parts: Vec<_> = certificate.subject().iter_rdn().collect();
-    for (index, part) in parts.into_iter().rev().enumerate() {
-        for (within, attribute) in part.iter().enumerate() {
-            name.push_str(match (index, within) {
-                (0, 0) => "",
-                (_, 0) => ",",
-                _ => "+",
-            });
-            let oid = attribute.attr_type().to_id_string();
-            match (short_name(&oid), attribute.as_str()) {
-                (Some(short), Ok(value)) => {
-                    name.push_str(short);
-                    name.push('=');
-                    escape(&mut name, value);
-                }
-                // Others are written as the bytes that they are.
-                _ => {
-                    name.push_str(&oid);
-                    name.push_str("=#");
-                    let value = attribute.attr_value();
-                    let tag = u8::try_from(value.header.tag().0).unwrap_or(0);
-                    let length = u8::try_from(value.data.len()).ok().filter(|n| *n < 128)?;
-                    for byte in [tag, length].iter().chain(value.data) {
-                        let _ = write!(name, "{byte:02x}");
-                    }
-                }
-            }
-        }
-    }
-    Some(name)
-}
-
-fn short_name(oid: &str) -> Option<&'static str> {
-    Some(match oid {
-        "2.5.4.3" => "CN",
-        "2.5.4.6" => "C",
-        "2.5.4.7" => "L",
-        "2.5.4.8" => "ST",
-        "2.5.4.9" => "STREET",
-        "2.5.4.10" => "O",
-        "2.5.4.11" => "OU",
-        "0.9.2342.19200300.100.1.25" => "DC",
-        "0.9.2342.19200300.100.1.1" => "UID",
-        _ => return None,
-    })
-}
-
-fn escape(name: &mut String, value: &str) {
-    let last = value.chars().count().saturating_sub(1);
-    for (index, letter) in value.chars().enumerate() {
-        let is_at_an_end = letter == ' ' && (index == 0 || index == last);
-        if is_at_an_end || ",=+<>#;\"\\".contains(letter) {
-            name.push('\\');
-        }
-        name.push(letter);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
-
-    use super::*;
-
-    fn made(parts: &[(DnType, &str)]) -> (CertificateDer<'static>, KeyPair) {
-        let mut params = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
-        let mut name = DistinguishedName::new();
-        parts
-            .iter()
-            .for_each(|(kind, value)| name.push(kind.clone(), *value));
-        params.distinguished_name = name;
-        let key = KeyPair::generate().unwrap();
-        (params.self_signed(&key).unwrap().into(), key)
-    }
-
-    #[test]
-    fn a_name_is_written_as_java_writes_it() {
-        let (certificate, _) = made(&[
-            (DnType::CountryName, "DE"),
-            (DnType::OrganizationName, "Acme, Inc."),
-            (DnType::CommonName, "#alice"),
-        ]);
-        let name = distinguished_name(&certificate).unwrap();
-        assert_eq!(name, r"CN=\#alice,O=Acme\, Inc.,C=DE");
-        assert_eq!(distinguished_name(b"no certificate"), None);
-    }
-
-    fn text(text: String) -> Keystore {
-        Keystore::Text(Secret(text))
-    }
-
-    #[test]
-    fn what_does_not_belong_together_is_refused_with_a_sentence() {
-        let params = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
-        let key = KeyPair::generate().unwrap();
-        let chain = text(params.self_signed(&key).unwrap().pem());
-        let mut tls = ServerTls {
-            chain: chain.clone(),
-            key: text(key.serialize_pem()),
-            trust: None,
-            client_auth: ClientAuth::None,
-            versions: vec!["TLSv1.3".to_owned()],
-            ciphers: vec!["TLS_AES_256_GCM_SHA384".to_owned()],
+impl Keystore {
+    /// Returns the trust anchors for the HTTP client, which cannot trust a single end-entity certificate unless it
+    /// is self-signed.
+    pub(crate) fn https_anchors(&self) -> Result<Vec<CertificateDer<'static>>, String> {
+        let is_anchor = |certificate: X509Certificate<'_>| {
+            trust::may_issue(&certificate) || certificate.subject() == certificate.issuer()
         };
-        tls.load().unwrap();
-        tls.client_auth = ClientAuth::Required;
-        assert!(tls.load().unwrap_err().contains("tls-client-ca"));
-        tls.trust = Some(chain.clone());
-        tls.load().unwrap();
-        tls.ciphers = vec!["TLS_RSA_WITH_NULL_MD5".to_owned()];
-        assert!(tls.load().unwrap_err().contains("TLS_AES_128_GCM_SHA256"));
-        tls.ciphers.clear();
-        tls.versions = vec!["TLSv1.1".to_owned()];
-        assert!(tls.load().unwrap_err().contains("TLSv1.1"));
-        tls.versions.clear();
-        tls.key = text(KeyPair::generate().unwrap().serialize_pem());
-        assert!(tls.load().is_err());
-        tls.key = chain;
-        assert!(tls.load().unwrap_err().contains("no private key"));
+        let mut certificates = self.trusted_certificates()?;
+        certificates.retain(|der| parse_certificate(der).is_some_and(is_anchor));
+        Ok(certificates)
     }
 }

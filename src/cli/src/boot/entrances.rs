@@ -58,9 +58,11 @@ pub(super) fn listener_configs(
                 || own.has_own("ssl.keystore.certificate.chain"),
             tls: encrypts.then(|| tls(&own, logs_in)).transpose()?,
             sasl: logs_in.then(|| sasl(&own, encrypts)).transpose()?,
+            // As in Kafka, an empty list of rules rejects every certificate.
             principal_mapping: own
-                .text("ssl.principal.mapping.rules")
-                .unwrap_or("DEFAULT")
+                .key("ssl.principal.mapping.rules")
+                .and_then(|key| settings.value(&key))
+                .map_or("DEFAULT", |(rules, _)| rules)
                 .to_owned(),
             name: listener.name,
         })
@@ -209,15 +211,24 @@ impl<'a> Own<'a> {
         }
     }
 
-    /// PEM that a key holds itself, or the file that `store`.location names.
-    fn keystore(&self, itself: &str, store: &str) -> Option<Keystore> {
+    /// Returns the PEM text in the key `inline`, or the file in `store`.location. Whichever of the two is set for
+    /// this listener overrides the other.
+    fn keystore(&self, inline: &str, store: &str) -> Result<Option<Keystore>, SettingsError> {
         let secret = |text: &str| Secret(text.to_owned());
-        if let Some(text) = self.text(itself) {
-            return Some(Keystore::Text(secret(text)));
-        }
-        let path = PathBuf::from(self.text(&format!("{store}.location"))?);
+        let location = format!("{store}.location");
         let password = self.text(&format!("{store}.password")).map(secret);
-        Some(Keystore::File(path, password))
+        let file = self
+            .text(&location)
+            .map(|path| Keystore::File(PathBuf::from(path), password));
+        let text = self.text(inline).map(|text| Keystore::Text(secret(text)));
+        if file.is_none() || text.is_none() {
+            return Ok(file.or(text));
+        }
+        match (self.has_own(inline), self.has_own(&location)) {
+            (true, false) => Ok(text),
+            (false, true) => Ok(file),
+            _ => Err(self.refuse(inline, format!("{location} is set too: remove one of them"))),
+        }
     }
 }
 
@@ -227,8 +238,8 @@ fn tls(own: &Own<'_>, logs_in: bool) -> Result<ServerTls, SettingsError> {
             .value(name)
             .map(|(file, _)| Keystore::file(file))
     };
-    let chain = own.keystore("ssl.keystore.certificate.chain", "ssl.keystore");
-    let key = own.keystore("ssl.keystore.key", "ssl.keystore");
+    let chain = own.keystore("ssl.keystore.certificate.chain", "ssl.keystore")?;
+    let key = own.keystore("ssl.keystore.key", "ssl.keystore")?;
     let (chain, key) = match (chain, key, flag("tls-cert")) {
         (Some(_), _, Some(_)) => {
             let why = "tls-cert is set, too, and says the same thing: keep one";
@@ -242,17 +253,11 @@ fn tls(own: &Own<'_>, logs_in: bool) -> Result<ServerTls, SettingsError> {
             return Err(own.refuse("tls-cert", why.to_owned()));
         }
     };
-    let trust = own.keystore("ssl.truststore.certificates", "ssl.truststore");
+    let truststore = own.keystore("ssl.truststore.certificates", "ssl.truststore")?;
     let client_ca = flag("tls-client-ca");
-    // As in Kafka, who logs in shows a certificate only if the listener's own setting says so.
-    let asked = own.text("ssl.client.auth");
-    let asked = asked.filter(|_| !logs_in || own.has_own("ssl.client.auth"));
-    let client_auth = match asked {
-        Some("required") => ClientAuth::Required,
-        Some("requested") => ClientAuth::Requested,
-        None if client_ca.is_some() => ClientAuth::Required,
-        _ => ClientAuth::None,
-    };
+    let client_auth = client_auth(own, logs_in, client_ca.is_some())?;
+    let has_own_truststore =
+        own.has_own("ssl.truststore.certificates") || own.has_own("ssl.truststore.location");
     let list = |key| {
         own.text(key)
             .map(|text| items(text).map(str::to_owned).collect())
@@ -260,11 +265,43 @@ fn tls(own: &Own<'_>, logs_in: bool) -> Result<ServerTls, SettingsError> {
     Ok(ServerTls {
         chain,
         key,
-        trust: client_ca.or(trust),
+        key_password: own
+            .text("ssl.key.password")
+            .map(|text| Secret(text.to_owned())),
+        trust: match has_own_truststore {
+            true => truststore.or(client_ca),
+            false => client_ca.or(truststore),
+        },
         client_auth,
         versions: list("ssl.enabled.protocols").unwrap_or_default(),
         ciphers: list("ssl.cipher.suites").unwrap_or_default(),
     })
+}
+
+/// Reads `ssl.client.auth`, and checks that client certificates are to be validated by PKIX.
+fn client_auth(
+    own: &Own<'_>,
+    uses_sasl: bool,
+    has_client_ca: bool,
+) -> Result<ClientAuth, SettingsError> {
+    const KEY: &str = "ssl.client.auth";
+    const ALGORITHM: &str = "ssl.trustmanager.algorithm";
+    // As in Kafka, a SASL_SSL listener ignores the value for all listeners.
+    let value = own.text(KEY).filter(|_| !uses_sasl || own.has_own(KEY));
+    let client_auth = match value.map(str::to_lowercase).as_deref() {
+        Some("required") => ClientAuth::Required,
+        Some("requested") => ClientAuth::Requested,
+        None if has_client_ca => ClientAuth::Required,
+        None | Some("none") => return Ok(ClientAuth::None),
+        Some(_) => return Err(own.refuse(KEY, "expected required, requested or none".to_owned())),
+    };
+    match own.text(ALGORITHM).map(str::to_lowercase).as_deref() {
+        None | Some("pkix" | "sunpkix" | "x509" | "x.509" | "sunx509") => Ok(client_auth),
+        Some(_) => Err(own.refuse(
+            ALGORITHM,
+            "only PKIX validation of certificates is supported".to_owned(),
+        )),
+    }
 }
 
 fn sasl(own: &Own<'_>, encrypts: bool) -> Result<Sasl, SettingsError> {

@@ -19,6 +19,9 @@ const SECRETS: &[&str] = &[
     "sasl.jaas.config",
     "ssl.keystore.password",
     "ssl.truststore.password",
+    "ssl.key.password",
+    "ssl.keystore.key",
+    "ssl.key.pem",
 ];
 
 /// Whether it says where a secret is, and is none itself.
@@ -75,6 +78,9 @@ impl Credentials {
             "sasl.mechanisms" => "sasl.mechanism",
             "ssl.ca.location" => "ssl.truststore.location",
             "ssl.certificate.location" => "ssl.keystore.location",
+            "ssl.ca.pem" => "ssl.truststore.certificates",
+            "ssl.certificate.pem" => "ssl.keystore.certificate.chain",
+            "ssl.key.pem" => "ssl.keystore.key",
             "security.protocol"
             | "sasl.mechanism"
             | "sasl.username"
@@ -86,13 +92,19 @@ impl Credentials {
             | "ssl.keystore.location"
             | "ssl.keystore.password"
             | "ssl.key.location"
+            | "ssl.key.password"
+            | "ssl.keystore.key"
+            | "ssl.keystore.certificate.chain"
+            | "ssl.truststore.certificates"
+            | "ssl.endpoint.identification.algorithm"
+            | "ssl.enabled.protocols"
+            | "ssl.cipher.suites"
+            | "ssl.crl.location"
             | "enable.ssl.certificate.verification" => key,
             // What the file itself says, or Java alone needs.
             "ssl.truststore.type" | "ssl.keystore.type" | "sasl.login.callback.handler.class" => {
                 return true;
             }
-            // Names are always checked.
-            "ssl.endpoint.identification.algorithm" => return value.eq_ignore_ascii_case("https"),
             _ => return false,
         };
         self.0.insert(name.to_owned(), value.to_owned());
@@ -129,19 +141,65 @@ impl Credentials {
     }
 
     fn tls(&self) -> anyhow::Result<ClientTls> {
-        let keystore = |kind: &str| {
-            let Some(path) = self.text(&format!("ssl.{kind}.location")) else {
-                return Ok(None);
-            };
-            let password = self.secret(&format!("ssl.{kind}.password"))?;
-            anyhow::Ok(Some(Keystore::File(path.into(), password)))
+        let text = |key: &str| {
+            self.text(key)
+                .map(str::trim)
+                .filter(|text| !text.is_empty())
         };
-        let chain = keystore("keystore")?;
-        let key = self.text("ssl.key.location").map(Keystore::file);
+        let password = |key: &str| text(key).map(secret).transpose();
+        let store = |inline: &str, location: &str, password: Option<Secret>| match (
+            text(inline),
+            text(location),
+        ) {
+            (Some(_), Some(_)) => bail!(Usage(format!(
+                "{inline} and {location} are both set: remove one of them"
+            ))),
+            (Some(pem), None) => Ok(Some(match pem.strip_prefix("file:") {
+                Some(path) => Keystore::file(path),
+                None => Keystore::Text(secret(pem)?),
+            })),
+            (None, path) => Ok(path.map(|path| Keystore::File(path.into(), password))),
+        };
+        let list = |key: &str| {
+            let items = text(key).unwrap_or_default().split(',').map(str::trim);
+            items
+                .filter(|item| !item.is_empty())
+                .map(str::to_owned)
+                .collect()
+        };
+        if text("ssl.crl.location").is_some() {
+            bail!(Usage(
+                "ssl.crl.location: revocation lists are not supported".to_owned()
+            ));
+        }
+        let chain = store(
+            "ssl.keystore.certificate.chain",
+            "ssl.keystore.location",
+            password("ssl.keystore.password")?,
+        )?;
+        let own = match (chain, store("ssl.keystore.key", "ssl.key.location", None)?) {
+            (None, Some(_)) => bail!(Usage(
+                "a private key needs its certificate: set ssl.keystore.certificate.chain or ssl.certificate.location"
+                    .to_owned()
+            )),
+            (chain, key) => chain.map(|chain| (chain.clone(), key.unwrap_or(chain))),
+        };
+        // Java disables the check with an empty value, librdkafka with `none`.
+        let algorithm = self
+            .text("ssl.endpoint.identification.algorithm")
+            .map(str::trim);
         Ok(ClientTls {
-            trust: keystore("truststore")?,
-            own: chain.map(|chain| (chain.clone(), key.unwrap_or(chain))),
-            trusts_everybody: self.text("enable.ssl.certificate.verification") == Some("false"),
+            trust: store(
+                "ssl.truststore.certificates",
+                "ssl.truststore.location",
+                password("ssl.truststore.password")?,
+            )?,
+            own,
+            key_password: password("ssl.key.password")?,
+            trusts_everybody: text("enable.ssl.certificate.verification") == Some("false"),
+            skips_hostname_check: matches!(algorithm, Some("" | "none")),
+            versions: list("ssl.enabled.protocols"),
+            ciphers: list("ssl.cipher.suites"),
         })
     }
 

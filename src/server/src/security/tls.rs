@@ -59,7 +59,7 @@ pub(crate) enum HandshakeError {
     TooLong,
     #[error("it has not been done within {LOGIN_MAX:?}")]
     TooSlow,
-    #[error("no rule of ssl.principal.mapping.rules has a name for the certificate that was shown")]
+    #[error("ssl.principal.mapping.rules gives no principal for the client certificate")]
     Nobody,
 }
 

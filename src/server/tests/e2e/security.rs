@@ -363,6 +363,7 @@ fn records_go_through_tls_whole_and_a_plain_client_is_sent_away() {
     config.listeners[0].tls = Some(ServerTls {
         chain: text(made.cert.pem()),
         key: text(made.signing_key.serialize_pem()),
+        key_password: None,
         trust: None,
         client_auth: ClientAuth::None,
         versions: Vec::new(),
@@ -424,6 +425,7 @@ fn a_certificate_says_who_shows_it() {
     config.listeners[0].tls = Some(ServerTls {
         chain: chain.clone(),
         key: key.clone(),
+        key_password: None,
         trust: Some(chain.clone()),
         client_auth: ClientAuth::Required,
         versions: vec!["TLSv1.2".to_owned()],

@@ -1,0 +1,63 @@
+//! PEM (RFC 7468), as lenient about white space as Kafka: a value written with continuation lines in a
+//! properties file arrives as one line.
+
+use rustls::pki_types::{PrivateKeyDer, PrivatePkcs1KeyDer, PrivatePkcs8KeyDer, PrivateSec1KeyDer};
+
+use super::{Entries, KeyEntry, StoreError, StoredKey};
+use crate::asn1::Element;
+
+/// Parses certificates and private keys. Other blocks, text between blocks and `#` comments are skipped.
+pub(super) fn parse(bytes: &[u8]) -> Result<Entries, StoreError> {
+    let text = String::from_utf8_lossy(bytes);
+    let lines = text
+        .lines()
+        .filter(|line| !line.trim_start().starts_with('#'));
+    let text = lines.collect::<Vec<_>>().join("\n");
+    let mut entries = Entries::default();
+    for block in text.split("-BEGIN").skip(1) {
+        let (label, body) = split_block(block).ok_or(StoreError::MalformedPem)?;
+        let plain = |key: PrivateKeyDer<'static>| StoredKey::Plain(key);
+        let key = match label.as_str() {
+            "CERTIFICATE" | "X509CERTIFICATE" | "TRUSTEDCERTIFICATE" => {
+                // OpenSSL appends trust settings to a TRUSTED CERTIFICATE.
+                let der = decode(body)?;
+                let certificate = Element::first(&der).ok_or(StoreError::MalformedPem)?;
+                entries
+                    .certificates
+                    .push(certificate.encoded.to_vec().into());
+                continue;
+            }
+            _ if !label.ends_with("PRIVATEKEY") => continue,
+            _ if body.contains("DEK-Info:") => StoredKey::TraditionalPem,
+            "ENCRYPTEDPRIVATEKEY" => StoredKey::Pkcs8(decode(body)?),
+            "RSAPRIVATEKEY" => plain(PrivatePkcs1KeyDer::from(decode(body)?).into()),
+            "ECPRIVATEKEY" => plain(PrivateSec1KeyDer::from(decode(body)?).into()),
+            _ => plain(PrivatePkcs8KeyDer::from(decode(body)?).into()),
+        };
+        let chain = Vec::new();
+        entries.keys.push(KeyEntry { key, chain });
+    }
+    Ok(entries)
+}
+
+/// Splits the text after `-BEGIN` into the label, without white space, and the body.
+fn split_block(block: &str) -> Option<(String, &str)> {
+    let compact = |label: &str| label.split_whitespace().collect::<String>();
+    let (label, rest) = block.split_once('-')?;
+    let (body, rest) = rest.split_once("-END")?;
+    let (end_label, _) = rest.split_once('-')?;
+    let label = compact(label);
+    (label == compact(end_label)).then(|| (label, body.trim_matches('-')))
+}
+
+/// Decodes a body, skipping `Name: value` header lines.
+fn decode(body: &str) -> Result<Vec<u8>, StoreError> {
+    let lines = body.lines().filter(|line| !line.contains(':'));
+    let mut base64: String = lines.flat_map(str::split_whitespace).collect();
+    // Padding is optional in Java.
+    while !base64.len().is_multiple_of(4) {
+        base64.push('=');
+    }
+    let der = crate::from_base64(&base64).filter(|der| !der.is_empty());
+    der.ok_or(StoreError::MalformedPem)
+}

@@ -1,0 +1,431 @@
+//! Patterns of `java.util.regex`, translated for the `regex` crate.
+//!
+//! The two syntaxes overlap, but the same text often means something else: `\w`, `\d` and `(?i)` are ASCII-only in
+//! Java, `a*+` is possessive, `\<` is a literal. So nothing is passed through: each construct is either translated
+//! or rejected. The translation assumes input without line terminators.
+
+use std::fmt::Write as _;
+
+use regex::{Regex, RegexBuilder};
+
+use super::replacement::Replacement;
+
+/// The limit on the nesting of groups.
+const DEPTH_MAX: usize = 32;
+/// The size limit of a compiled pattern.
+const PROGRAM_BYTES_MAX: usize = 1 << 20;
+/// A class that matches nothing.
+const NEVER: &str = r"[^\x00-\x{10FFFF}]";
+
+/// A compiled pattern.
+#[derive(Clone, Debug)]
+pub(super) struct Pattern {
+    /// Matches only the whole input.
+    anchored: Regex,
+    unanchored: Regex,
+    group_names: Vec<Option<String>>,
+}
+
+impl Pattern {
+    pub(super) fn compile(java: &str) -> Result<Self, String> {
+        let mut translator = Translator {
+            rest: java,
+            output: String::new(),
+            group_names: Vec::new(),
+            ignores_case: false,
+        };
+        translator.alternation(0)?;
+        if !translator.rest.is_empty() {
+            return Err("the pattern has an unmatched `)`".to_owned());
+        }
+        let build = |pattern: &str| {
+            let regex = RegexBuilder::new(pattern)
+                .size_limit(PROGRAM_BYTES_MAX)
+                .build();
+            regex.map_err(|_| "the pattern is invalid or too large".to_owned())
+        };
+        Ok(Self {
+            anchored: build(&format!("^(?:{})$", translator.output))?,
+            unanchored: build(&translator.output)?,
+            group_names: translator.group_names,
+        })
+    }
+
+    /// Returns the names of the capturing groups, from group 1 on.
+    pub(super) fn group_names(&self) -> &[Option<String>] {
+        &self.group_names
+    }
+
+    /// Checks whether the whole input matches, like `Matcher.matches`.
+    pub(super) fn matches(&self, input: &str) -> bool {
+        self.anchored.is_match(input)
+    }
+
+    /// Replaces every match, like `String.replaceAll`. Unlike in `Regex::replace_all`, an empty match directly
+    /// after another match counts.
+    pub(super) fn replace_all(&self, input: &str, replacement: &Replacement) -> String {
+        let mut output = String::new();
+        let (mut copied, mut start) = (0, 0);
+        while let Some(captures) = self.unanchored.captures_at(input, start) {
+            let found = captures.get_match();
+            output.push_str(&input[copied..found.start()]);
+            replacement.expand(&captures, &mut output);
+            (copied, start) = (found.end(), found.end());
+            if found.is_empty() {
+                let Some(next) = input[start..].chars().next() else {
+                    break;
+                };
+                start += next.len_utf8();
+            }
+        }
+        output + &input[copied..]
+    }
+}
+
+/// The least and the greatest number of characters that a subexpression matches; `usize::MAX` is unbounded.
+#[derive(Clone, Copy)]
+struct Length {
+    min: usize,
+    max: usize,
+}
+
+impl Length {
+    const ZERO: Self = Self { min: 0, max: 0 };
+    const ONE: Self = Self { min: 1, max: 1 };
+}
+
+/// The meaning of an escape sequence that matches one character.
+enum Escape {
+    Literal(char),
+    /// A bracketed class in the target syntax.
+    Class(String),
+}
+
+/// A recursive descent parser of Java's syntax that emits the `regex` crate's.
+struct Translator<'a> {
+    rest: &'a str,
+    output: String,
+    group_names: Vec<Option<String>>,
+    ignores_case: bool,
+}
+
+fn unsupported<T>(construct: &str) -> Result<T, String> {
+    Err(format!(
+        "the pattern uses {construct}, which is not supported"
+    ))
+}
+
+impl<'a> Translator<'a> {
+    fn eat(&mut self, prefix: &str) -> bool {
+        self.rest
+            .strip_prefix(prefix)
+            .map(|rest| self.rest = rest)
+            .is_some()
+    }
+
+    fn next(&mut self) -> Result<char, String> {
+        let character = self
+            .rest
+            .chars()
+            .next()
+            .ok_or("the pattern ends unexpectedly")?;
+        self.rest = &self.rest[character.len_utf8()..];
+        Ok(character)
+    }
+
+    /// Consumes the text up to and including `end`, and returns it without `end`.
+    fn until(&mut self, end: char) -> Result<&'a str, String> {
+        let (text, rest) = self
+            .rest
+            .split_once(end)
+            .ok_or_else(|| format!("the pattern lacks a `{end}`"))?;
+        self.rest = rest;
+        Ok(text)
+    }
+
+    fn alternation(&mut self, depth: usize) -> Result<Length, String> {
+        let mut length = self.sequence(depth)?;
+        let has_alternatives = self.rest.starts_with('|');
+        while self.eat("|") {
+            self.output.push('|');
+            let other = self.sequence(depth)?;
+            (length.min, length.max) = (length.min.min(other.min), length.max.max(other.max));
+        }
+        if has_alternatives {
+            // The crate rewrites `.*a|.*b` to `.*(?:a|b)`, which prefers another match. This branch prevents that.
+            self.output.push('|');
+            self.output.push_str(NEVER);
+        }
+        Ok(length)
+    }
+
+    fn sequence(&mut self, depth: usize) -> Result<Length, String> {
+        let mut total = Length::ZERO;
+        while !self.rest.is_empty() && !self.rest.starts_with(['|', ')']) {
+            let groups_before = self.group_names.len();
+            let is_capturing = self.rest.starts_with("(?<")
+                || (self.rest.starts_with('(') && !self.rest.starts_with("(?"));
+            let Some(atom) = self.atom(depth, &mut total)? else {
+                continue;
+            };
+            let has_inner_groups =
+                self.group_names.len() > groups_before + usize::from(is_capturing);
+            let length = self.quantifier(atom, has_inner_groups)?;
+            total.min = total.min.saturating_add(length.min);
+            total.max = total.max.saturating_add(length.max);
+        }
+        Ok(total)
+    }
+
+    /// Translates one atom. Returns `None` for those that no quantifier may follow.
+    fn atom(&mut self, depth: usize, total: &mut Length) -> Result<Option<Length>, String> {
+        if self.eat("^") || self.eat(r"\A") {
+            self.output.push('^');
+            return Ok(None);
+        }
+        if self.eat("$") || self.eat(r"\z") || self.eat(r"\Z") {
+            self.output.push('$');
+            return Ok(None);
+        }
+        if self.eat(r"\Q") {
+            let (quoted, rest) = self.rest.split_once(r"\E").unwrap_or((self.rest, ""));
+            self.rest = rest;
+            for character in quoted.chars() {
+                self.push_literal(character);
+                (total.min, total.max) = (total.min.saturating_add(1), total.max.saturating_add(1));
+            }
+            return Ok(None);
+        }
+        match self.next()? {
+            '(' => return self.group(depth),
+            '[' => self.class()?,
+            '.' => self.output.push('.'),
+            quantifier @ ('*' | '+' | '?' | '{') => {
+                return unsupported(&format!("a possessive or misplaced `{quantifier}`"));
+            }
+            '\\' => match self.escape()? {
+                Escape::Literal(character) => self.push_literal(character),
+                Escape::Class(class) => self.output.push_str(&class),
+            },
+            character => self.push_literal(character),
+        }
+        Ok(Some(Length::ONE))
+    }
+
+    fn quantifier(&mut self, atom: Length, has_inner_groups: bool) -> Result<Length, String> {
+        let is_optional = self.eat("?");
+        let (min, max) = if is_optional {
+            (0, 1)
+        } else if self.eat("*") {
+            (0, usize::MAX)
+        } else if self.eat("+") {
+            (1, usize::MAX)
+        } else if self.eat("{") {
+            parse_bounds(self.until('}')?).ok_or("the pattern has an invalid `{n,m}`")?
+        } else {
+            return Ok(atom);
+        };
+        // In both cases Java's backtracking leaves other text in the groups than the crate does.
+        if !is_optional && atom.min == 0 {
+            return unsupported("a repeated group that can be empty");
+        }
+        if !is_optional && has_inner_groups && atom.min == atom.max {
+            return unsupported("a capturing group inside a repeated group of fixed length");
+        }
+        let upper = if max == usize::MAX {
+            String::new()
+        } else {
+            max.to_string()
+        };
+        let lazy = if self.eat("?") { "?" } else { "" };
+        let _ = write!(self.output, "{{{min},{upper}}}{lazy}");
+        Ok(Length {
+            min: atom.min.saturating_mul(min),
+            max: atom.max.saturating_mul(max),
+        })
+    }
+
+    /// Translates what follows `(`. Returns `None` for inline flags, which last until the enclosing group ends.
+    fn group(&mut self, depth: usize) -> Result<Option<Length>, String> {
+        if depth == DEPTH_MAX {
+            return unsupported(&format!("more than {DEPTH_MAX} nested groups"));
+        }
+        if ["?=", "?!", "?<=", "?<!", "?>"]
+            .iter()
+            .any(|start| self.rest.starts_with(start))
+        {
+            return unsupported("lookaround or an atomic group");
+        }
+        let outer_ignores_case = self.ignores_case;
+        if self.eat("?<") {
+            let name = self.until('>')?.to_owned();
+            let is_valid = name.starts_with(|first: char| first.is_ascii_alphabetic())
+                && name.bytes().all(|byte| byte.is_ascii_alphanumeric());
+            if !is_valid
+                || self
+                    .group_names
+                    .iter()
+                    .flatten()
+                    .any(|other| *other == name)
+            {
+                return Err(format!("the group name `{name}` is invalid or repeated"));
+            }
+            self.group_names.push(Some(name));
+            self.output.push('(');
+        } else if self.eat("?") {
+            let mut enables = true;
+            loop {
+                match self.next()? {
+                    ')' => return Ok(None),
+                    ':' => break,
+                    '-' if enables => enables = false,
+                    'i' => self.ignores_case = enables,
+                    // These concern line terminators only.
+                    's' | 'd' => {}
+                    flag => return unsupported(&format!("the flag `{flag}`")),
+                }
+            }
+            self.output.push_str("(?:");
+        } else {
+            self.group_names.push(None);
+            self.output.push('(');
+        }
+        let length = self.alternation(depth + 1)?;
+        self.until(')')?;
+        self.output.push(')');
+        self.ignores_case = outer_ignores_case;
+        Ok(Some(length))
+    }
+
+    /// Translates what follows `[`.
+    fn class(&mut self) -> Result<(), String> {
+        let opening = if self.eat("^") { "[^" } else { "[" };
+        self.output.push_str(opening);
+        // A `]` in the first position is a literal.
+        loop {
+            match self.class_member()? {
+                Escape::Class(class) => self.output.push_str(&class),
+                Escape::Literal(first) if !self.rest.starts_with("-]") && self.eat("-") => {
+                    match self.class_member()? {
+                        Escape::Literal(last) if first <= last => self.push_range(first, last),
+                        _ => return Err("the pattern has an invalid character range".to_owned()),
+                    }
+                }
+                Escape::Literal(character) => self.push_range(character, character),
+            }
+            if self.eat("]") {
+                self.output.push(']');
+                return Ok(());
+            }
+        }
+    }
+
+    fn class_member(&mut self) -> Result<Escape, String> {
+        if self.rest.starts_with('[') || self.rest.starts_with("&&") {
+            return unsupported("a nested character class or `&&`");
+        }
+        match self.next()? {
+            '\\' => self.escape(),
+            character => Ok(Escape::Literal(character)),
+        }
+    }
+
+    /// Parses what follows a backslash.
+    fn escape(&mut self) -> Result<Escape, String> {
+        let letter = self.next()?;
+        let members = match letter {
+            'd' | 'D' => "[:digit:]".to_owned(),
+            'w' | 'W' => "[:word:]".to_owned(),
+            's' | 'S' => "[:space:]".to_owned(),
+            'p' | 'P' => self.property()?,
+            _ => return self.escaped_literal(letter).map(Escape::Literal),
+        };
+        let negation = if letter.is_ascii_uppercase() { "^" } else { "" };
+        Ok(Escape::Class(format!("[{negation}{members}]")))
+    }
+
+    fn escaped_literal(&mut self, letter: char) -> Result<char, String> {
+        let digits = match letter {
+            't' => return Ok('\t'),
+            'n' => return Ok('\n'),
+            'r' => return Ok('\r'),
+            'f' => return Ok('\x0c'),
+            'x' if self.eat("{") => self.until('}')?,
+            'x' | 'u' => {
+                let width = if letter == 'x' { 2 } else { 4 };
+                let digits;
+                (digits, self.rest) = self.rest.split_at_checked(width).unwrap_or_default();
+                digits
+            }
+            _ if letter.is_ascii_alphanumeric() => return unsupported(&format!("`\\{letter}`")),
+            _ => return Ok(letter),
+        };
+        let code = u32::from_str_radix(digits, 16)
+            .ok()
+            .filter(|_| !digits.starts_with('+'));
+        code.and_then(char::from_u32)
+            .ok_or_else(|| format!("the pattern has an invalid `\\{letter}` escape"))
+    }
+
+    /// Translates what follows `\p`: a POSIX class, which is ASCII-only, or a Unicode general category.
+    fn property(&mut self) -> Result<String, String> {
+        const POSIX: &str =
+            "Lower Upper ASCII Alpha Digit Alnum Punct Graph Print Blank Cntrl XDigit Space";
+        const CATEGORIES: &str =
+            "L Lu Ll Lt Lm Lo M Mn Mc Me N Nd Nl No P Pc Pd Ps Pe Pi Pf Po S Sm Sc Sk So Z Zs";
+        let name = if self.eat("{") {
+            self.until('}')?.to_owned()
+        } else {
+            self.next()?.to_string()
+        };
+        let is_in = |names: &str| names.split(' ').any(|known| known == name);
+        if self.ignores_case && is_in("Lower Upper Lu Ll Lt") {
+            unsupported(&format!("`\\p{{{name}}}` with `(?i)`"))
+        } else if is_in(POSIX) {
+            Ok(format!("[:{}:]", name.to_lowercase()))
+        } else if is_in(CATEGORIES) {
+            Ok(format!(r"\p{{{name}}}"))
+        } else {
+            unsupported(&format!("`\\p{{{name}}}`"))
+        }
+    }
+
+    fn push_literal(&mut self, character: char) {
+        self.output.push('[');
+        self.push_range(character, character);
+        self.output.push(']');
+    }
+
+    /// Emits members of a class. `(?i)` adds the other case of ASCII letters only.
+    fn push_range(&mut self, first: char, last: char) {
+        let _ = write!(
+            self.output,
+            r"\x{{{:x}}}-\x{{{:x}}}",
+            u32::from(first),
+            u32::from(last)
+        );
+        if self.ignores_case {
+            for letter in (first..=last.min('z')).filter(char::is_ascii_alphabetic) {
+                self.output
+                    .extend([letter.to_ascii_lowercase(), letter.to_ascii_uppercase()]);
+            }
+        }
+    }
+}
+
+/// Parses `n`, `n,` or `n,m`.
+fn parse_bounds(text: &str) -> Option<(usize, usize)> {
+    let number = |digits: &str| {
+        digits
+            .parse::<u16>()
+            .ok()
+            .filter(|_| !digits.starts_with('+'))
+            .map(usize::from)
+    };
+    let (min, max) = match text.split_once(',') {
+        None => (number(text)?, number(text)?),
+        Some((min, "")) => (number(min)?, usize::MAX),
+        Some((min, max)) => (number(min)?, number(max)?),
+    };
+    (min <= max).then_some((min, max))
+}

@@ -1,0 +1,105 @@
+//! The replacement of a mapping rule, in the syntax of Java's `Matcher.appendReplacement`.
+
+use regex::Captures;
+
+/// A parsed replacement.
+#[derive(Clone, Debug)]
+pub(super) struct Replacement(Vec<Piece>);
+
+#[derive(Clone, Copy, Debug)]
+enum Piece {
+    Literal(char),
+    Group(usize),
+}
+
+impl Replacement {
+    /// Parses `text` for a pattern whose capturing groups, from group 1 on, have these names.
+    ///
+    /// Whatever makes Kafka throw when the rule matches is an error here.
+    pub(super) fn parse(text: &str, groups: &[Option<String>]) -> Result<Self, String> {
+        let missing = |group: &str| format!("the replacement refers to the missing group {group}");
+        let mut pieces = Vec::new();
+        // Kafka keeps a reference to a missing group as literal text, but only one, and only if there are groups.
+        let mut allows_missing = !groups.is_empty();
+        let mut rest = text;
+        while let Some(character) = take_char(&mut rest) {
+            pieces.push(match character {
+                '\\' => {
+                    let escaped =
+                        take_char(&mut rest).ok_or("the replacement ends with a backslash")?;
+                    // Kafka escapes such a dollar sign a second time, which makes it a reference again.
+                    if escaped == '$'
+                        && !groups.is_empty()
+                        && first_digit(rest)?.is_some_and(|digit| digit > groups.len())
+                    {
+                        return Err(missing("after `\\$`"));
+                    }
+                    Piece::Literal(escaped)
+                }
+                '$' if rest.starts_with('{') => {
+                    let (name, after) = rest[1..]
+                        .split_once('}')
+                        .ok_or("the replacement has an unclosed `${`")?;
+                    rest = after;
+                    let index = groups
+                        .iter()
+                        .position(|group| group.as_deref() == Some(name));
+                    Piece::Group(index.ok_or_else(|| missing(name))? + 1)
+                }
+                '$' => match first_digit(rest)?
+                    .ok_or("a literal `$` in the replacement must be written `\\$`")?
+                {
+                    digit if digit <= groups.len() => {
+                        Piece::Group(take_group_number(&mut rest, groups.len()))
+                    }
+                    _ if std::mem::take(&mut allows_missing) => Piece::Literal('$'),
+                    digit => return Err(missing(&digit.to_string())),
+                },
+                other => Piece::Literal(other),
+            });
+        }
+        Ok(Self(pieces))
+    }
+
+    /// Appends the replacement for one match. A group that did not participate is empty.
+    pub(super) fn expand(&self, captures: &Captures<'_>, output: &mut String) {
+        for piece in &self.0 {
+            match *piece {
+                Piece::Literal(character) => output.push(character),
+                Piece::Group(index) => {
+                    output.extend(captures.get(index).map(|group| group.as_str()))
+                }
+            }
+        }
+    }
+}
+
+fn take_char(rest: &mut &str) -> Option<char> {
+    let mut characters = rest.chars();
+    let first = characters.next();
+    *rest = characters.as_str();
+    first
+}
+
+/// Returns the first digit of the number at the start of `text`. Kafka parses the whole number as an `int`.
+fn first_digit(text: &str) -> Result<Option<usize>, &'static str> {
+    let digits = &text[..text.bytes().take_while(u8::is_ascii_digit).count()];
+    if !digits.is_empty() && digits.parse::<i32>().is_err() {
+        return Err("a group number in the replacement is too large");
+    }
+    Ok(digits.bytes().next().map(|digit| usize::from(digit - b'0')))
+}
+
+/// Consumes digits for as long as they form the number of a group: with one group, `$10` is `$1` and `0`.
+fn take_group_number(rest: &mut &str, group_count: usize) -> usize {
+    let mut number = 0;
+    while let Some(digit) = rest.bytes().next().filter(u8::is_ascii_digit) {
+        let longer = number * 10 + usize::from(digit - b'0');
+        if longer > group_count {
+            break;
+        }
+        number = longer;
+        *rest = &rest[1..];
+    }
+    number
+}

@@ -1,0 +1,204 @@
+//! The certificates and keys that a listener or a client presents.
+
+use std::sync::Arc;
+
+use rustls::SignatureScheme;
+use rustls::client::ResolvesClientCert;
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivateSec1KeyDer};
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
+use x509_parser::prelude::X509Certificate;
+use x509_parser::public_key::PublicKey;
+
+use super::parse_certificate;
+use crate::asn1::{self, BIT_STRING, EXPLICIT_1, INTEGER, OCTET_STRING, SEQUENCE, encode};
+use crate::keystore::{Keystore, Secret};
+
+/// The usable private key entries of a keystore, at least one. Each handshake takes the first that suits the peer.
+#[derive(Debug)]
+pub(super) struct Identities(Vec<Arc<CertifiedKey>>);
+
+impl Identities {
+    /// Loads the keys in `key_store` and pairs each with its certificate chain from `chain_store`.
+    pub(super) fn load(
+        chain_store: &Keystore,
+        key_store: &Keystore,
+        key_password: Option<&Secret>,
+        crypto: &CryptoProvider,
+    ) -> Result<Self, String> {
+        let entries = key_store.entries()?;
+        let is_one_store = chain_store == key_store;
+        let certificates = match is_one_store {
+            true => entries.certificates,
+            false => {
+                let other = chain_store.entries()?;
+                let chains = other.keys.into_iter().flat_map(|entry| entry.chain);
+                chains.chain(other.certificates).collect()
+            }
+        };
+        let has_chain = is_one_store && entries.keys.iter().any(|entry| !entry.chain.is_empty());
+        if certificates.is_empty() && !has_chain {
+            return Err(format!("there is no certificate in {}", chain_store.name()));
+        }
+        let (mut identities, mut first_error) = (Vec::new(), None);
+        for entry in &entries.keys {
+            let chain = match is_one_store && !entry.chain.is_empty() {
+                true => &entry.chain,
+                false => &certificates,
+            };
+            let identity = key_store.private_key(entry, key_password).and_then(|key| {
+                certify(&key, chain, crypto)
+                    .ok_or_else(|| explain_unusable(chain, chain_store, key_store))
+            });
+            match identity {
+                Ok(identity) => identities.push(Arc::new(identity)),
+                Err(error) => first_error = first_error.or(Some(error)),
+            }
+        }
+        if identities.is_empty() {
+            return Err(first_error
+                .unwrap_or_else(|| format!("there is no private key in {}", key_store.name())));
+        }
+        // A keystore may also hold the key of the CA that signed the other entries.
+        identities.sort_by_key(|identity| {
+            let own = identity.cert.first().and_then(|own| parse_certificate(own));
+            own.is_some_and(|own| own.is_ca())
+        });
+        Ok(Self(identities))
+    }
+
+    fn supporting(&self, schemes: &[SignatureScheme]) -> impl Iterator<Item = &Arc<CertifiedKey>> {
+        self.0
+            .iter()
+            .filter(|identity| identity.key.choose_scheme(schemes).is_some())
+    }
+}
+
+impl ResolvesServerCert for Identities {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let suitable = self.supporting(hello.signature_schemes()).next();
+        suitable.or(self.0.first()).cloned()
+    }
+}
+
+impl ResolvesClientCert for Identities {
+    fn resolve(
+        &self,
+        accepted_issuers: &[&[u8]],
+        schemes: &[SignatureScheme],
+    ) -> Option<Arc<CertifiedKey>> {
+        let has_accepted_issuer = |identity: &&Arc<CertifiedKey>| {
+            let mut chain = identity
+                .cert
+                .iter()
+                .filter_map(|der| parse_certificate(der));
+            chain.any(|certificate| accepted_issuers.contains(&certificate.issuer().as_raw()))
+        };
+        let preferred = self.supporting(schemes).find(has_accepted_issuer);
+        preferred
+            .or_else(|| self.supporting(schemes).next())
+            .cloned()
+    }
+
+    fn has_certs(&self) -> bool {
+        true
+    }
+}
+
+/// Finds the key's certificate and moves it to the front of the chain. rustls' own check rejects X.509 v1.
+fn certify(
+    key: &PrivateKeyDer<'static>,
+    chain: &[CertificateDer<'static>],
+    crypto: &CryptoProvider,
+) -> Option<CertifiedKey> {
+    let load = |key| crypto.key_provider.load_private_key(key).ok();
+    let complete = load(key.clone_key());
+    chain.iter().enumerate().find_map(|(index, der)| {
+        let certificate = parse_certificate(der)?;
+        let signer = complete
+            .clone()
+            .or_else(|| load(with_public_point(key, &certificate)?))?;
+        if signer.public_key()?.as_ref() != certificate.public_key().raw {
+            return None;
+        }
+        let mut chain = chain.to_vec();
+        chain.get_mut(..=index)?.rotate_right(1);
+        Some(CertifiedKey::new(chain, signer))
+    })
+}
+
+/// Adds a certificate's public point to an EC key (RFC 5915). Java omits that optional field; ring requires it,
+/// and verifies that it belongs to the private scalar.
+fn with_public_point(
+    key: &PrivateKeyDer<'_>,
+    certificate: &X509Certificate<'_>,
+) -> Option<PrivateKeyDer<'static>> {
+    let sec1 = match key {
+        PrivateKeyDer::Pkcs8(_) => asn1::fields(key.secret_der())?
+            .get(2)?
+            .content_of(OCTET_STRING)?,
+        _ => key.secret_der(),
+    };
+    let scalar = asn1::fields(sec1)?.get(1)?.content_of(OCTET_STRING)?;
+    let point: &[u8] = &certificate.public_key().subject_public_key.data;
+    // Old Java versions also drop the scalar's leading zeros.
+    let padding = vec![0; (point.len() / 2).saturating_sub(scalar.len())];
+    let version = encode(INTEGER, &[&[1]]);
+    let scalar = encode(OCTET_STRING, &[&padding, scalar]);
+    let point = encode(EXPLICIT_1, &[&encode(BIT_STRING, &[&[0], point])]);
+    Some(PrivateSec1KeyDer::from(encode(SEQUENCE, &[&version, &scalar, &point])).into())
+}
+
+/// Explains why [`certify`] failed, from the certificate's public key.
+fn explain_unusable(
+    chain: &[CertificateDer<'_>],
+    chain_store: &Keystore,
+    key_store: &Keystore,
+) -> String {
+    let (chain_name, key_name) = (chain_store.name(), key_store.name());
+    let Some(certificate) = chain.first().and_then(|der| parse_certificate(der)) else {
+        return format!("the certificate in {chain_name} is missing or malformed");
+    };
+    match unsupported_key_type(&certificate) {
+        Some(kind) => format!(
+            "the certificate in {chain_name} has an unsupported key ({kind}); supported are RSA with 2048, 3072 or \
+             4096 bits, ECDSA P-256 and P-384, and Ed25519. A key cannot be converted: request a new certificate \
+             with `openssl req -new -newkey rsa:2048 -nodes -subj /CN=NAME -keyout new-key.pem -out new.csr`"
+        ),
+        None => format!(
+            "the private key in {key_name} is corrupt or does not match the certificate in {chain_name}"
+        ),
+    }
+}
+
+fn unsupported_key_type(certificate: &X509Certificate<'_>) -> Option<String> {
+    let info = certificate.public_key();
+    let parameters = info.algorithm.parameters.as_ref();
+    let curve = parameters
+        .and_then(|curve| curve.as_oid().ok())
+        .map(|oid| oid.to_id_string());
+    let kind = match (
+        info.algorithm.algorithm.to_id_string().as_str(),
+        curve.as_deref(),
+    ) {
+        ("1.2.840.113549.1.1.1", _) => match info.parsed() {
+            Ok(PublicKey::RSA(key)) => {
+                let bits = key.modulus.iter().skip_while(|byte| **byte == 0).count() * 8;
+                return (![2048, 3072, 4096].contains(&bits))
+                    .then(|| format!("RSA with {bits} bits"));
+            }
+            _ => "malformed RSA",
+        },
+        ("1.2.840.10045.2.1", Some("1.2.840.10045.3.1.7" | "1.3.132.0.34"))
+        | ("1.3.101.112", _) => return None,
+        ("1.2.840.10045.2.1", Some("1.3.132.0.35")) => "ECDSA P-521",
+        ("1.2.840.10045.2.1", Some(curve)) => return Some(format!("ECDSA on curve {curve}")),
+        ("1.2.840.10045.2.1", None) => "ECDSA with explicit curve parameters",
+        ("1.2.840.10040.4.1", _) => "DSA",
+        ("1.2.840.113549.1.1.10", _) => "RSASSA-PSS",
+        ("1.3.101.113", _) => "Ed448",
+        (other, _) => return Some(format!("algorithm {other}")),
+    };
+    Some(kind.to_owned())
+}

@@ -1,0 +1,365 @@
+//! Handshakes in memory. Files written by `openssl` and `keytool` are tested in `tests/clients/security`.
+
+use p12_keystore::{KeyStore, KeyStoreEntry, PrivateKey, PrivateKeyChain};
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, GeneralSubtree, IsCa, Issuer, KeyPair,
+    KeyUsagePurpose, NameConstraints, SigningKey as _,
+};
+use rustls::{ClientConnection, Connection, ServerConnection};
+
+use super::*;
+use crate::asn1::{self, BIT_STRING, SEQUENCE, encode};
+
+/// A certificate with its key.
+struct Party {
+    params: CertificateParams,
+    key: KeyPair,
+    der: Vec<u8>,
+}
+
+fn party(name: &str, issuer: Option<&Party>, change: impl FnOnce(&mut CertificateParams)) -> Party {
+    let mut params = CertificateParams::default();
+    params.distinguished_name.push(DnType::CommonName, name);
+    change(&mut params);
+    let key = KeyPair::generate().unwrap();
+    let certificate = match issuer {
+        Some(issuer) => params.signed_by(&key, &Issuer::from_params(&issuer.params, &issuer.key)),
+        None => params.self_signed(&key),
+    };
+    let der = certificate.unwrap().der().to_vec();
+    Party { params, key, der }
+}
+
+fn as_ca(params: &mut CertificateParams) {
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+}
+
+fn expired(params: &mut CertificateParams) {
+    params.not_after = rcgen::date_time_ymd(2001, 1, 1);
+}
+
+fn ca(name: &str) -> Party {
+    party(name, None, as_ca)
+}
+
+fn leaf(name: &str, issuer: &Party) -> Party {
+    party(name, Some(issuer), |_| {})
+}
+
+/// Reduces a certificate to the fields of X.509 v1, and signs it with the key of `signer`.
+fn to_v1(mut party: Party, signer: &Party) -> Party {
+    let certificate = asn1::fields(&party.der).unwrap();
+    let fields = certificate[0].children(SEQUENCE).unwrap();
+    let fields: Vec<_> = fields[1..7].iter().map(|field| field.encoded).collect();
+    let signed = encode(SEQUENCE, &fields);
+    let signature = encode(BIT_STRING, &[&[0], &signer.key.sign(&signed).unwrap()]);
+    party.der = encode(SEQUENCE, &[&signed, certificate[1].encoded, &signature]);
+    party
+}
+
+fn text(text: &str) -> Keystore {
+    Keystore::Text(Secret(text.to_owned()))
+}
+
+/// Writes certificates on one line, as continuation lines in a properties file give them.
+fn pem(parties: &[&Party]) -> Keystore {
+    let block = |party: &&Party| {
+        format!(
+            "-----BEGIN CERTIFICATE----- {} -----END CERTIFICATE----- ",
+            crate::base64(&party.der)
+        )
+    };
+    text(&parties.iter().map(block).collect::<String>())
+}
+
+fn server(own: &Party, trust: Option<Keystore>) -> ServerTls {
+    ServerTls {
+        chain: pem(&[own]),
+        key: text(&own.key.serialize_pem()),
+        key_password: None,
+        client_auth: if trust.is_some() {
+            ClientAuth::Required
+        } else {
+            ClientAuth::None
+        },
+        trust,
+        versions: Vec::new(),
+        ciphers: Vec::new(),
+    }
+}
+
+/// Checks whether a handshake with the host `broker.example` succeeds, which must not depend on the TLS version.
+fn connects(server: &ServerTls, client: &ClientTls) -> bool {
+    let [old, new] = ["TLSv1.2", "TLSv1.3"].map(|version| {
+        let client = ClientTls {
+            versions: vec![version.to_owned()],
+            ..client.clone()
+        };
+        let host = "broker.example".try_into().unwrap();
+        let mut from =
+            Connection::from(ClientConnection::new(client.load().unwrap(), host).unwrap());
+        let mut to = Connection::from(ServerConnection::new(server.load().unwrap()).unwrap());
+        while from.wants_write() {
+            let mut records = Vec::new();
+            while from.wants_write() {
+                from.write_tls(&mut records).unwrap();
+            }
+            let mut rest = &records[..];
+            while !rest.is_empty() {
+                to.read_tls(&mut rest).unwrap();
+                if to.process_new_packets().is_err() {
+                    return false;
+                }
+            }
+            std::mem::swap(&mut from, &mut to);
+        }
+        !from.is_handshaking() && !to.is_handshaking()
+    });
+    assert_eq!(old, new);
+    new
+}
+
+/// Checks whether a listener with this truststore accepts the client with this chain.
+fn accepts(trust: &Keystore, chain: &[&Party]) -> bool {
+    let client = ClientTls {
+        own: Some((pem(chain), text(&chain[0].key.serialize_pem()))),
+        trusts_everybody: true,
+        ..ClientTls::default()
+    };
+    connects(&server(&ca("broker"), Some(trust.clone())), &client)
+}
+
+#[expect(
+    clippy::disallowed_methods,
+    reason = "keystores are read from real files"
+)]
+fn file(dir: &tempfile::TempDir, bytes: &[u8], password: &str) -> Keystore {
+    let path = dir.path().join("store");
+    std::fs::write(&path, bytes).unwrap();
+    Keystore::File(path, Some(Secret(password.to_owned())))
+}
+
+#[test]
+fn truststore_with_a_private_key_trusts_its_trusted_entries_and_not_the_keys_ca() {
+    let (x, y) = (ca("X"), ca("Y"));
+    let broker = leaf("broker", &x);
+    let certificate = |party: &Party| p12_keystore::Certificate::from_der(&party.der).unwrap();
+    let key = PrivateKey::from_der(&broker.key.serialize_der()).unwrap();
+    let entry = PrivateKeyChain::new("id", key, [certificate(&broker), certificate(&x)]);
+    let mut store = KeyStore::new();
+    store.add_entry("broker", KeyStoreEntry::PrivateKeyChain(entry));
+    store.add_entry("y", KeyStoreEntry::Certificate(certificate(&y)));
+    let bytes = store
+        .writer("secret")
+        .encryption_iterations(1)
+        .mac_iterations(1)
+        .write()
+        .unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let trust = file(&dir, &bytes, "secret");
+    assert!(accepts(&trust, &[&leaf("of Y", &y)]));
+    assert!(!accepts(&trust, &[&leaf("of X", &x), &x]));
+    assert!(accepts(&trust, &[&broker]));
+    assert!(!accepts(
+        &trust,
+        &[&leaf("issued by the broker", &broker), &broker]
+    ));
+
+    let mut tampered = bytes.clone();
+    tampered[bytes.len() - 20] ^= 1;
+    for (bytes, password) in [(&bytes, "hunter2"), (&tampered, "secret")] {
+        let error = file(&dir, bytes, password)
+            .trusted_certificates()
+            .unwrap_err();
+        assert!(
+            error.contains("integrity check") && !error.contains(password),
+            "{error}"
+        );
+    }
+}
+
+#[test]
+fn only_a_ca_may_issue_certificates() {
+    let root = ca("root");
+    let without_cert_sign = party("no keyCertSign", Some(&root), |params| {
+        as_ca(params);
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    });
+    for issuer in [leaf("no CA", &root), without_cert_sign] {
+        let issued = leaf("admin", &issuer);
+        assert!(accepts(&pem(&[&issuer]), &[&issuer]));
+        assert!(!accepts(&pem(&[&issuer]), &[&issued, &issuer]));
+        assert!(!accepts(&pem(&[&root]), &[&issued, &issuer]));
+    }
+}
+
+#[test]
+fn rejects_expired_certificates_and_keys_that_may_not_sign() {
+    let root = ca("root");
+    let old = party("old", None, expired);
+    assert!(!accepts(&pem(&[&old]), &[&old]));
+    let encrypts_only = party("a", Some(&root), |params| {
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.key_usages = vec![KeyUsagePurpose::KeyEncipherment];
+    });
+    assert!(!accepts(&pem(&[&root]), &[&encrypts_only]));
+}
+
+#[test]
+fn validates_the_path_of_a_v1_certificate() {
+    let (root, impostor) = (ca("root"), ca("root"));
+    let trust = pem(&[&root]);
+    let alice = to_v1(leaf("alice", &root), &root);
+    assert!(accepts(&trust, &[&alice]));
+    assert_eq!(distinguished_name(&alice.der).as_deref(), Some("CN=alice"));
+    let intermediate = party("intermediate", Some(&root), as_ca);
+    let bob = to_v1(leaf("bob", &intermediate), &intermediate);
+    assert!(accepts(&trust, &[&bob, &intermediate]));
+    assert!(!accepts(&trust, &[&bob]));
+
+    assert!(!accepts(
+        &trust,
+        &[&to_v1(leaf("forged", &root), &impostor), &impostor]
+    ));
+    assert!(!accepts(
+        &trust,
+        &[&to_v1(party("old", Some(&root), expired), &root)]
+    ));
+    assert!(!accepts(
+        &trust,
+        &[&leaf("issued by alice", &alice), &alice]
+    ));
+    assert!(!accepts(
+        &trust,
+        &[&to_v1(leaf("issued by alice", &alice), &alice), &alice]
+    ));
+    let mut renamed = alice;
+    let at = renamed
+        .der
+        .windows(5)
+        .position(|name| name == b"alice")
+        .unwrap();
+    renamed.der[at..at + 5].copy_from_slice(b"admin");
+    assert!(!accepts(&trust, &[&renamed]));
+}
+
+#[test]
+fn client_checks_chain_and_host_name_separately() {
+    let root = ca("root");
+    let client = |trust: &Party, skips_hostname_check| ClientTls {
+        trust: Some(pem(&[trust])),
+        skips_hostname_check,
+        ..ClientTls::default()
+    };
+    let v1 = |name| server(&to_v1(leaf(name, &root), &root), None);
+    assert!(connects(&v1("broker.example"), &client(&root, false)));
+    assert!(connects(&v1("*.example"), &client(&root, false)));
+    assert!(!connects(&v1("other.example"), &client(&root, false)));
+    assert!(connects(&v1("other.example"), &client(&root, true)));
+    assert!(!connects(
+        &v1("broker.example"),
+        &client(&ca("other"), true)
+    ));
+
+    let with_other_name = party("broker.example", Some(&root), |params| {
+        params.subject_alt_names =
+            vec![rcgen::SanType::DnsName("other.example".try_into().unwrap())];
+    });
+    assert!(!connects(
+        &server(&with_other_name, None),
+        &client(&root, false)
+    ));
+    let constrained = party("constrained", None, |params| {
+        as_ca(params);
+        params.name_constraints = Some(NameConstraints {
+            permitted_subtrees: vec![GeneralSubtree::DnsName("other.example".to_owned())],
+            excluded_subtrees: Vec::new(),
+        });
+    });
+    assert!(!connects(
+        &server(&leaf("broker.example", &constrained), None),
+        &client(&constrained, false)
+    ));
+}
+
+#[test]
+fn errors_and_debug_output_omit_key_material() {
+    let own = ca("broker");
+    let key = own.key.serialize_pem();
+    let data = key.lines().nth(2).unwrap();
+    for store in [
+        text(&key.replace("-----END PRIVATE KEY-----", "")),
+        text(&key.replace("KEY-----\n", "KEY").replace('\n', " ")),
+        text(&key.replacen("\nM", "\n!", 1)),
+        text(&key.replace("PRIVATE KEY", "CERTIFICATE")),
+        text(&key.replace("PRIVATE KEY", "ENCRYPTED PRIVATE KEY")),
+        Keystore::file(&key),
+        Keystore::file(crate::base64(&own.key.serialize_der())),
+    ] {
+        for tls in [
+            ServerTls {
+                key: store.clone(),
+                ..server(&own, None)
+            },
+            ServerTls {
+                chain: store.clone(),
+                ..server(&own, None)
+            },
+            server(&own, Some(store.clone())),
+        ] {
+            let output = format!("{} {tls:?}", tls.load().unwrap_err());
+            assert!(!output.contains(data) && output.len() < 700, "{output}");
+        }
+    }
+}
+
+#[test]
+fn rejects_oversized_files_and_forged_jks_lengths() {
+    assert!(
+        Keystore::file("/dev/zero")
+            .trusted_certificates()
+            .unwrap_err()
+            .contains("larger than")
+    );
+    let dir = tempfile::tempdir().unwrap();
+    let key_entry = [
+        &b"\xfe\xed\xfe\xed\0\0\0\x02\xff\xff\xff\xff\0\0\0\x01"[..],
+        &[0; 10],
+    ]
+    .concat();
+    for tail in [&[0xff; 4][..], &[0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff]] {
+        let store = file(&dir, &[&key_entry, tail].concat(), "secret");
+        assert!(
+            store
+                .trusted_certificates()
+                .unwrap_err()
+                .contains("corrupt")
+        );
+    }
+}
+
+#[test]
+fn names_the_setting_that_cannot_be_honoured() {
+    let own = ca("broker");
+    let error = |change: &dyn Fn(&mut ServerTls)| {
+        let mut tls = server(&own, None);
+        change(&mut tls);
+        tls.load().err().unwrap_or_default()
+    };
+    let list = |names: &str| names.split(',').map(str::to_owned).collect();
+    assert!(error(&|tls| tls.client_auth = ClientAuth::Required).contains("tls-client-ca"));
+    assert!(
+        error(&|tls| tls.ciphers = list("TLS_RSA_WITH_NULL_MD5"))
+            .contains("TLS_AES_128_GCM_SHA256")
+    );
+    assert!(error(&|tls| tls.versions = list("TLSv1.1")).contains("ssl.enabled.protocols=TLSv1.1"));
+    assert_eq!(
+        error(&|tls| tls.versions = list("TLSv1.2,TLSv1.1,TLSv1")),
+        ""
+    );
+    assert!(
+        error(&|tls| tls.key = text(&ca("other").key.serialize_pem())).contains("does not match")
+    );
+    assert!(error(&|tls| tls.key = pem(&[&own])).contains("no private key"));
+    assert_eq!(error(&|tls| tls.chain = pem(&[&ca("first"), &own])), "");
+}

@@ -1,0 +1,164 @@
+//! A truststore with the semantics of Java's PKIX trust manager. webpki validates the certificate paths.
+
+use std::sync::Arc;
+
+use rustls::crypto::WebPkiSupportedAlgorithms;
+use rustls::pki_types::{CertificateDer, SignatureVerificationAlgorithm, TrustAnchor, UnixTime};
+use rustls::{CertificateError, DistinguishedName, OtherError};
+use webpki::{EndEntityCert, KeyUsage, VerifiedPath};
+use x509_parser::prelude::{X509Certificate, X509Version};
+
+use super::parse_certificate;
+use super::v1::EndEntity;
+use crate::keystore::Keystore;
+
+/// The certificates that peers are verified against.
+#[derive(Debug, Default)]
+pub(super) struct Trust {
+    /// All trusted certificates. A peer may present one of them as its own.
+    certificates: Vec<CertificateDer<'static>>,
+    /// Those that may issue other certificates.
+    anchors: Vec<TrustAnchor<'static>>,
+    /// The subjects of all, which a listener sends so that a client can choose a certificate.
+    pub(super) subjects: Vec<DistinguishedName>,
+}
+
+/// The result of a successful verification.
+pub(super) struct Verified {
+    /// Whether a CA on the path has name constraints, which webpki applies to subject alternative names only.
+    pub(super) has_name_constraints: bool,
+}
+
+impl Trust {
+    /// Loads a configured truststore, in which every certificate must be well-formed.
+    pub(super) fn load(store: &Keystore) -> Result<Self, String> {
+        let mut trust = Self::default();
+        for der in store.trusted_certificates()? {
+            trust
+                .add(der)
+                .ok_or_else(|| format!("a certificate in {} is malformed", store.name()))?;
+        }
+        Ok(trust)
+    }
+
+    /// Adds a certificate. Returns `None` if it is malformed.
+    pub(super) fn add(&mut self, der: CertificateDer<'static>) -> Option<()> {
+        let certificate = parse_certificate(&der)?;
+        if may_issue(&certificate) {
+            self.anchors
+                .push(webpki::anchor_from_trusted_cert(&der).ok()?.to_owned());
+        }
+        self.subjects
+            .push(certificate.subject().as_raw().to_vec().into());
+        self.certificates.push(der);
+        Some(())
+    }
+
+    /// Verifies that a peer's certificate is trusted itself, or has a valid path to a trusted CA.
+    pub(super) fn verify(
+        &self,
+        der: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        usage: KeyUsage,
+        now: UnixTime,
+        algorithms: &WebPkiSupportedAlgorithms,
+    ) -> Result<Verified, CertificateError> {
+        let certificate = parse_certificate(der).ok_or(CertificateError::BadEncoding)?;
+        if self.certificates.iter().any(|trusted| trusted == der) {
+            check_validity(&certificate, now)?;
+            return Ok(Verified {
+                has_name_constraints: false,
+            });
+        }
+        // webpki does not look at the key usage extension. Every supported handshake has the peer sign.
+        let key_usage = certificate
+            .key_usage()
+            .map_err(|_| CertificateError::BadEncoding)?;
+        if key_usage.is_some_and(|usage| !usage.value.digital_signature()) {
+            return Err(CertificateError::InvalidPurpose);
+        }
+        let end_entity = EndEntity::new(der);
+        let adapters: Vec<_> = algorithms
+            .all
+            .iter()
+            .map(|algorithm| end_entity.adapt(*algorithm))
+            .collect();
+        let adapters: Vec<&dyn SignatureVerificationAlgorithm> =
+            adapters.iter().map(|adapter| adapter as _).collect();
+        let parsed = EndEntityCert::try_from(&end_entity.der).map_err(certificate_error)?;
+        let check_issuers =
+            |path: &VerifiedPath<'_>| match any_intermediate(path, |ca| !may_issue(ca)) {
+                true => Err(webpki::Error::EndEntityUsedAsCa),
+                false => Ok(()),
+            };
+        let path = parsed
+            .verify_for_usage(
+                &adapters,
+                &self.anchors,
+                intermediates,
+                now,
+                usage,
+                None,
+                Some(&check_issuers),
+            )
+            .map_err(certificate_error)?;
+        let has_name_constraints = path.anchor().name_constraints.is_some()
+            || any_intermediate(&path, |ca| !matches!(ca.name_constraints(), Ok(None)));
+        Ok(Verified {
+            has_name_constraints,
+        })
+    }
+}
+
+/// Checks whether a certificate may sign others. Without this check, whoever has the key of a trusted end-entity
+/// certificate could issue any identity. A v1 certificate has no extensions to say so, and Java allows it.
+pub(super) fn may_issue(certificate: &X509Certificate<'_>) -> bool {
+    let key_usage = certificate.key_usage();
+    let may_sign =
+        key_usage.is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign()));
+    certificate.version() == X509Version::V1 || (certificate.is_ca() && may_sign)
+}
+
+/// Checks whether an intermediate CA satisfies `predicate` or cannot be parsed.
+fn any_intermediate(
+    path: &VerifiedPath<'_>,
+    predicate: impl Fn(&X509Certificate<'_>) -> bool,
+) -> bool {
+    let mut intermediates = path.intermediate_certificates();
+    intermediates.any(|ca| parse_certificate(&ca.der()).is_none_or(|ca| predicate(&ca)))
+}
+
+fn check_validity(
+    certificate: &X509Certificate<'_>,
+    now: UnixTime,
+) -> Result<(), CertificateError> {
+    let (validity, now) = (
+        certificate.validity(),
+        i64::try_from(now.as_secs()).unwrap_or(i64::MAX),
+    );
+    if now < validity.not_before.timestamp() {
+        return Err(CertificateError::NotValidYet);
+    }
+    if now > validity.not_after.timestamp() {
+        return Err(CertificateError::Expired);
+    }
+    Ok(())
+}
+
+/// Maps webpki's error to the one that selects the TLS alert.
+fn certificate_error(error: webpki::Error) -> CertificateError {
+    use webpki::Error;
+    match error {
+        Error::UnknownIssuer => CertificateError::UnknownIssuer,
+        Error::CertExpired { time, not_after } => {
+            CertificateError::ExpiredContext { time, not_after }
+        }
+        Error::CertNotValidYet { time, not_before } => {
+            CertificateError::NotValidYetContext { time, not_before }
+        }
+        Error::InvalidSignatureForPublicKey => CertificateError::BadSignature,
+        Error::RequiredEkuNotFoundContext(_) => CertificateError::InvalidPurpose,
+        Error::BadDer | Error::BadDerTime | Error::TrailingData(_) => CertificateError::BadEncoding,
+        other => CertificateError::Other(OtherError(Arc::new(other))),
+    }
+}

@@ -1,0 +1,195 @@
+//! rustls' verifiers of client and server certificates, on top of [`Trust`].
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::verify_server_name;
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::{DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
+use webpki::KeyUsage;
+use x509_parser::prelude::GeneralName;
+
+use super::parse_certificate;
+use super::trust::Trust;
+use super::v1::EndEntity;
+
+/// A listener's verifier of client certificates.
+#[derive(Debug)]
+pub(super) struct ClientVerifier {
+    pub(super) trust: Trust,
+    pub(super) is_required: bool,
+    pub(super) algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ClientCertVerifier for ClientVerifier {
+    fn client_auth_mandatory(&self) -> bool {
+        self.is_required
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &self.trust.subjects
+    }
+
+    fn verify_client_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        self.trust.verify(
+            certificate,
+            intermediates,
+            KeyUsage::client_auth(),
+            now,
+            &self.algorithms,
+        )?;
+        Ok(ClientCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls12_signature(
+            message,
+            &EndEntity::new(certificate).der,
+            signature,
+            &self.algorithms,
+        )
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls13_signature(
+            message,
+            &EndEntity::new(certificate).der,
+            signature,
+            &self.algorithms,
+        )
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
+
+/// How a client checks that a certificate is for the host it connects to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum HostnameCheck {
+    Disabled,
+    /// By subject alternative names, as public CAs require.
+    AlternativeNames,
+    /// Also by the common name if the certificate has no DNS names, as Java does.
+    AlternativeNamesOrCommonName,
+}
+
+/// A client's verifier of broker certificates.
+#[derive(Debug)]
+pub(super) struct ServerVerifier {
+    /// `None` accepts any certificate. The handshake signature is verified in any case.
+    pub(super) trust: Option<Trust>,
+    pub(super) hostname_check: HostnameCheck,
+    pub(super) algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ServerCertVerifier for ServerVerifier {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        host: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let Some(trust) = &self.trust else {
+            return Ok(ServerCertVerified::assertion());
+        };
+        let verified = trust.verify(
+            certificate,
+            intermediates,
+            KeyUsage::server_auth(),
+            now,
+            &self.algorithms,
+        )?;
+        let is_accepted = match self.hostname_check {
+            HostnameCheck::Disabled => true,
+            HostnameCheck::AlternativeNames => false,
+            HostnameCheck::AlternativeNamesOrCommonName => {
+                !verified.has_name_constraints
+                    && common_name_matches(certificate, host).unwrap_or(false)
+            }
+        };
+        if !is_accepted {
+            verify_server_name(
+                &ParsedCertificate::try_from(&EndEntity::new(certificate).der)?,
+                host,
+            )?;
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls12_signature(
+            message,
+            &EndEntity::new(certificate).der,
+            signature,
+            &self.algorithms,
+        )
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls13_signature(
+            message,
+            &EndEntity::new(certificate).der,
+            signature,
+            &self.algorithms,
+        )
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
+
+/// Compares a DNS name with the most specific common name of a certificate that has no DNS names (RFC 6125,
+/// section 6.4.4). A leading `*.` stands for one label.
+fn common_name_matches(certificate: &[u8], host: &ServerName<'_>) -> Option<bool> {
+    let ServerName::DnsName(host) = host else {
+        return None;
+    };
+    let certificate = parse_certificate(certificate)?;
+    let alternatives = certificate.subject_alternative_name().ok()?;
+    let is_dns =
+        |name: &GeneralName<'_>| matches!(name, GeneralName::DNSName(_) | GeneralName::Invalid(..));
+    if alternatives.is_some_and(|names| names.value.general_names.iter().any(is_dns)) {
+        return None;
+    }
+    let name = certificate
+        .subject()
+        .iter_common_name()
+        .last()?
+        .as_str()
+        .ok()?;
+    let host = host.as_ref().trim_end_matches('.');
+    Some(match name.strip_prefix("*.") {
+        Some(domain) => host.split_once('.')?.1.eq_ignore_ascii_case(domain),
+        None => host.eq_ignore_ascii_case(name),
+    })
+}
