@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
-use crate::keystore::Secret;
+use crate::keystore::{Keystore, Secret};
 use crate::tls::{ClientTls, ring_provider};
 
 /// How long an identity provider may take.
@@ -15,11 +15,11 @@ const KEYS_BYTES_MAX: u64 = 1024 * 1024;
 const ANSWER_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
 /// The keys at a `file://`, `https://` or `http://` address, as they are published. Takes as long as the provider:
-/// up to ten seconds.
+/// up to ten seconds. HTTPS trusts the CAs in `trust`, or else the system's.
 ///
 /// # Errors
 /// One sentence.
-pub fn keys(url: &str) -> Result<Vec<u8>, String> {
+pub fn keys(url: &str, trust: Option<&Keystore>) -> Result<Vec<u8>, String> {
     if let Some(path) = url.strip_prefix("file://") {
         #[expect(
             clippy::disallowed_methods,
@@ -29,7 +29,10 @@ pub fn keys(url: &str) -> Result<Vec<u8>, String> {
         return bytes.map_err(|error| format!("cannot read {path}: {error}"));
     }
     let failed = |error: ureq::Error| format!("{url} does not answer with keys: {error}");
-    let mut answer = agent(PROVIDER_MAX, true)?.get(url).call().map_err(failed)?;
+    let mut answer = agent(PROVIDER_MAX, true, trust)?
+        .get(url)
+        .call()
+        .map_err(failed)?;
     let body = answer.body_mut().with_config().limit(KEYS_BYTES_MAX);
     body.read_to_vec().map_err(failed)
 }
@@ -48,7 +51,7 @@ pub fn get(
         true => address.to_owned(),
         false => format!("http://{address}"),
     };
-    let mut asked = agent(at_most, false)?.get(format!("{address}{path}"));
+    let mut asked = agent(at_most, false, None)?.get(format!("{address}{path}"));
     if let Some(Secret(token)) = token {
         asked = asked.header("Authorization", format!("Bearer {token}"));
     }
@@ -58,8 +61,15 @@ pub fn get(
     Ok((answer.status().as_u16(), text))
 }
 
-fn agent(at_most: Duration, has_to_succeed: bool) -> Result<ureq::Agent, String> {
-    let roots = ClientTls::system_certificates();
+fn agent(
+    at_most: Duration,
+    has_to_succeed: bool,
+    trust: Option<&Keystore>,
+) -> Result<ureq::Agent, String> {
+    let roots = match trust {
+        Some(store) => store.https_anchors()?,
+        None => ClientTls::system_certificates(),
+    };
     let roots: Vec<_> = roots
         .iter()
         .map(|der| Certificate::from_der(der).to_owned())

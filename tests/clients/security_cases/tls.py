@@ -279,6 +279,32 @@ def check_startup_errors(report, work):
         report(f"startup error without secrets: {reason}", status > 0 and reason in log and not any(secret in log for secret in secrets), log[-500:])
 
 
+def check_jwks_truststore(report, work):
+    """The JWKS endpoint, whose certificate is from X, is verified against the truststore in the JAAS options."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(work / "of-x.pem")
+    for file, is_trusted in [("x.jks", True), ("both.p12", False)]:
+        with socket.create_server(("127.0.0.1", 0)) as endpoint:
+            endpoint.settimeout(60)
+            options = f'ssl.truststore.location="{work / file}" ssl.truststore.password="{STORE_PASSWORD}"'
+            settings = [
+                f"listeners=SASL_PLAINTEXT://127.0.0.1:{brokers.free_port()}", "sasl.enabled.mechanisms=OAUTHBEARER",
+                f"sasl.oauthbearer.jwks.endpoint.url=https://127.0.0.1:{endpoint.getsockname()[1]}/",
+            ]  # fmt: skip
+            module = "org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule"
+            (work / "jwks.properties").write_text(f"listener.name.sasl_plaintext.oauthbearer.sasl.jaas.config={module} required {options};")
+            process, _ = brokers.start_ours(work, ["--config", f"{work}/jwks.properties", *(word for one in settings for word in ("--set", one))])
+            try:
+                with context.wrap_socket(endpoint.accept()[0], server_side=True) as peer:
+                    is_fetched = peer.recv(3) == b"GET"
+            except (ssl.SSLError, ConnectionError):
+                is_fetched = False
+            finally:
+                process.kill()
+                process.wait()
+        report(f"JWKS endpoint with the truststore {file}: {'trusted' if is_trusted else REJECTED}", is_fetched == is_trusted)
+
+
 def run(report):
     """Calls report(name, passed, details) for each case."""
     with tempfile.TemporaryDirectory() as scratch:
@@ -299,4 +325,5 @@ def run(report):
             finally:
                 process.kill()
                 process.wait()
+        check_jwks_truststore(report, work)
         check_startup_errors(report, work)

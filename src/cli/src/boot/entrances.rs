@@ -304,6 +304,42 @@ fn client_auth(
     }
 }
 
+/// Returns the truststore for the JWKS endpoint, which Kafka takes from the options of the login module.
+fn jwks_truststore(own: &Own<'_>) -> Result<Option<Keystore>, SettingsError> {
+    const JAAS: &str = "sasl.jaas.config";
+    let jaas = own.of_mechanism("OAUTHBEARER", JAAS).unwrap_or_default();
+    let option = |name: &str| {
+        let Some((_, rest)) = jaas.split_once(name) else {
+            return Ok(None);
+        };
+        let value = rest.trim_start().strip_prefix('=').and_then(|value| {
+            let value = value.trim_start();
+            let quote = value
+                .chars()
+                .next()
+                .filter(|quote| matches!(quote, '"' | '\''));
+            match quote {
+                Some(quote) => value.split(quote).nth(1),
+                None => value.split([' ', '\t', '\n', ';']).next(),
+            }
+        });
+        let invalid = || {
+            own.refuse(
+                &format!("oauthbearer.{JAAS}"),
+                format!("has no value for the option {name}"),
+            )
+        };
+        value
+            .map(|value| Some(value.to_owned()))
+            .ok_or_else(invalid)
+    };
+    if let Some(pem) = option("ssl.truststore.certificates")? {
+        return Ok(Some(Keystore::Text(Secret(pem))));
+    }
+    let password = option("ssl.truststore.password")?.map(Secret);
+    Ok(option("ssl.truststore.location")?.map(|path| Keystore::File(path.into(), password)))
+}
+
 fn sasl(own: &Own<'_>, encrypts: bool) -> Result<Sasl, SettingsError> {
     let default = if encrypts { SCRAM_AND_PLAIN } else { SCRAM };
     let (mut mechanisms, mut session_max) = (Vec::new(), BTreeMap::new());
@@ -376,6 +412,7 @@ fn oauth(own: &Own<'_>) -> Result<OAuth, SettingsError> {
             allow_unsigned,
         },
         keys_url,
+        keys_trust: jwks_truststore(own)?,
         keys_refresh: Duration::from_millis(refresh_ms.max(1_000)),
     })
 }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 
 use tailwater_security::oauth::{Expected, Validator};
-use tailwater_security::tls::ServerTls;
+use tailwater_security::tls::{Keystore, ServerTls};
 use tailwater_security::{Mapping, Principal, Scram};
 use tailwater_shards::Instant;
 
@@ -60,6 +60,8 @@ pub struct OAuth {
     pub expected: Expected,
     /// Where its public keys are.
     pub keys_url: Option<String>,
+    /// The truststore for an `https://` URL; `None` means the system's CAs.
+    pub keys_trust: Option<Keystore>,
     /// How often they are read again.
     pub keys_refresh: Duration,
 }

@@ -100,8 +100,12 @@ pub(crate) async fn renew_keys(entrances: &[Arc<Entrance>]) {
         let (Some(url), Some(tokens)) = (entrance.keys_due(now()), entrance.tokens.clone()) else {
             continue;
         };
+        let trust = entrance
+            .sasl
+            .as_ref()
+            .and_then(|sasl| sasl.oauth.keys_trust.clone());
         let read = move || {
-            let keys = tailwater_security::http::keys(&url)?;
+            let keys = tailwater_security::http::keys(&url, trust.as_ref())?;
             tokens
                 .take_keys(&keys)
                 .map_err(|why| format!("{url}: {why}"))
