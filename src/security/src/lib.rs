@@ -11,6 +11,7 @@
 mod account;
 mod acl;
 mod acls;
+mod asn1;
 mod judge;
 mod mapping;
 mod oauth_bearer;
