@@ -33,7 +33,10 @@ pub fn keys(url: &str, trust: Option<&Keystore>) -> Result<Vec<u8>, String> {
         ureq::Error::BadUri(_) => format!("{} is not a valid URL", redact_url(url)),
         error => format!("cannot fetch {}: {error}", redact_url(url)),
     };
-    let mut answer = agent(PROVIDER_MAX, true, trust)?.get(url).call().map_err(failed)?;
+    let mut answer = agent(PROVIDER_MAX, true, trust)?
+        .get(url)
+        .call()
+        .map_err(failed)?;
     let body = answer.body_mut().with_config().limit(KEYS_BYTES_MAX);
     body.read_to_vec().map_err(failed)
 }

@@ -13,6 +13,8 @@ use tailwater_server::{Advertised, ListenerConfig, Mechanism, OAuth, Protocol, S
 
 use super::listeners::{Listener, Listeners, items};
 use super::required;
+use crate::settings::jaas;
+use crate::settings::secrets::unfold_pem;
 use crate::settings::{Settings, SettingsError, advertised, listened, number, words};
 
 const SCRAM: &str = "SCRAM-SHA-256,SCRAM-SHA-512";
@@ -298,38 +300,25 @@ fn client_auth(
 
 /// Returns the truststore for the JWKS endpoint, which Kafka takes from the options of the login module.
 fn jwks_truststore(own: &Own<'_>) -> Result<Option<Keystore>, SettingsError> {
-    const JAAS: &str = "sasl.jaas.config";
-    let jaas = own.of_mechanism("OAUTHBEARER", JAAS).unwrap_or_default();
-    let option = |name: &str| {
-        let Some((_, rest)) = jaas.split_once(name) else {
-            return Ok(None);
-        };
-        let value = rest.trim_start().strip_prefix('=').and_then(|value| {
-            let value = value.trim_start();
-            let quote = value
-                .chars()
-                .next()
-                .filter(|quote| matches!(quote, '"' | '\''));
-            match quote {
-                Some(quote) => value.split(quote).nth(1),
-                None => value.split([' ', '\t', '\n', ';']).next(),
-            }
-        });
-        let invalid = || {
-            own.refuse(
-                &format!("oauthbearer.{JAAS}"),
-                format!("has no value for the option {name}"),
-            )
-        };
-        value
-            .map(|value| Some(value.to_owned()))
-            .ok_or_else(invalid)
-    };
-    if let Some(pem) = option("ssl.truststore.certificates")? {
-        return Ok(Some(Keystore::Text(Secret(pem))));
+    let mut options = oauth_jaas_options(own)?;
+    if let Some(pem) = options.get("ssl.truststore.certificates") {
+        return Ok(Some(Keystore::Text(Secret(unfold_pem(pem)))));
     }
-    let password = option("ssl.truststore.password")?.map(Secret);
-    Ok(option("ssl.truststore.location")?.map(|path| Keystore::File(path.into(), password)))
+    let password = options.remove("ssl.truststore.password").map(Secret);
+    let path = options.remove("ssl.truststore.location");
+    Ok(path.map(|path| Keystore::File(path.into(), password)))
+}
+
+/// Returns the options of the listener's OAUTHBEARER login module.
+fn oauth_jaas_options(own: &Own<'_>) -> Result<BTreeMap<String, String>, SettingsError> {
+    let text = own.of_mechanism("OAUTHBEARER", "sasl.jaas.config");
+    let module = text
+        .filter(|text| !text.trim().is_empty())
+        .map(jaas::parse)
+        .transpose();
+    let module =
+        module.map_err(|why| own.refuse("oauthbearer.sasl.jaas.config", why.to_owned()))?;
+    Ok(module.map(|module| module.options).unwrap_or_default())
 }
 
 fn sasl(own: &Own<'_>, encrypts: bool) -> Result<Sasl, SettingsError> {
@@ -390,8 +379,7 @@ fn oauth(own: &Own<'_>) -> Result<OAuth, SettingsError> {
         allow_unsigned,
     };
     if allow_unsigned {
-        let jaas = own.of_mechanism("OAUTHBEARER", "sasl.jaas.config");
-        super::unsecured_validator::configure(&mut expected, jaas.unwrap_or_default())
+        super::unsecured_validator::configure(&mut expected, &oauth_jaas_options(own)?)
             .map_err(|why| own.refuse("oauthbearer.sasl.jaas.config", why))?;
     }
     Ok(OAuth {

@@ -12,8 +12,8 @@ use tailwater_client::{DelegationToken, block_on};
 
 use super::output::{Column, Question};
 use super::target::Target;
-use crate::settings::properties;
 use crate::escape::notice;
+use crate::settings::properties;
 
 /// What to do with tokens.
 #[derive(Debug, Subcommand)]
