@@ -247,7 +247,7 @@ impl Keystore {
                 "{name} is a JCEKS keystore with keys, whose encryption is not supported; convert it with {keytool}"
             ),
             StoreError::UnsupportedKeyEncryption => format!(
-                "the private key in {name} uses an unsupported encryption scheme (based on MD5, DES or RC4, or \
+                "the private key in {name} uses an unsupported encryption scheme (such as MD5, DES or RC4, or \
                  with more than 1,000,000 iterations); convert it with `openssl pkcs8 -topk8 -v2 aes-256-cbc \
                  -provider default -provider legacy -in {file} -out converted-key.pem`"
             ),

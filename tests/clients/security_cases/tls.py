@@ -50,6 +50,7 @@ p12 legacy.p12 -in broker.pem -legacy
 p12 deep.p12 -inkey deep.key -in deep.crt -certfile <(cat x.crt sub-x.crt)
 p12 client.p12 -in of-y.pem -legacy
 p12 rc4.p12 -in of-y.pem -legacy -certpbe PBE-SHA1-RC4-128
+openssl pkcs12 -export -passout pass: -in of-y.pem -out open.p12
 p12 unmarked.p12 -nokeys -in x.crt
 printf '%s\n' $STORE $STORE $KEY $KEY | openssl pkcs12 -export -twopass -certpbe NONE -in broker.pem -out twopass.p12
 pkcs8 3des.pem -v1 PBE-SHA1-3DES; pkcs8 aes.pem -v2 aes-256-cbc; pkcs8 pbes2-3des.pem -v2 des3
@@ -61,9 +62,10 @@ openssl ec -in deep.key | cat - deep.crt sub-x.crt >sec1.pem
 
 cp broker.p12 both.p12; keytool -importcert -alias y -file y.crt -keystore both.p12 -storepass $STORE
 convert() { keytool -importkeystore -srckeystore $1 -srcstorepass $STORE -destkeystore $2 -deststoretype $3 -deststorepass $STORE -destkeypass $4; }
-convert both.p12 both.jks JKS $KEY
+convert broker.p12 both.jks JKS $KEY; keytool -importcert -alias y -file y.crt -keystore both.jks -storepass $STORE
 convert client.p12 client.jceks JCEKS $STORE
 keytool -importcert -alias x -file x.crt -keystore x.jks -storetype JKS -storepass $STORE
+keytool -genkeypair -keyalg DSA -alias dsa -dname CN=dsa -keystore ec.jks -storetype JKS -storepass $STORE -keypass $STORE
 keytool -genkeypair -keyalg EC -alias own -dname CN=own -ext san=ip:127.0.0.1 -keystore ec.jks -storetype JKS -storepass $STORE -keypass $STORE
 keytool -exportcert -rfc -alias own -keystore ec.jks -storepass $STORE | cat - x.crt >brokers.crt
 """
@@ -216,6 +218,7 @@ def check_command_line(report, work, broker, addresses):
         ("v1 broker without host name check", "v1", trusts_x | any_host, None),
         ("the host name is checked by default", "v1", trusts_x, "not valid for name"),
         ("the chain is checked without host name check", "v1", store("truststore", "y.crt") | any_host, "UnknownIssuer"),
+        ("PKCS#12 with an empty password", "pem", trusts_x | store("keystore", "open.p12", None), None),
         ("ssl.enabled.protocols", "tls12", trusts_x | {"ssl.enabled.protocols": "TLSv1.3"}, "TLS"),
     ]:
         output = command_line(work, addresses[listener], settings)

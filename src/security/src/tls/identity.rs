@@ -183,6 +183,11 @@ fn unsupported_key_type(certificate: &X509Certificate<'_>) -> Option<String> {
         curve.as_deref(),
     ) {
         ("1.2.840.113549.1.1.1", _) => match info.parsed() {
+            Ok(PublicKey::RSA(key))
+                if key.try_exponent().is_ok_and(|exponent| exponent < 65537) =>
+            {
+                "RSA with a public exponent below 65537"
+            }
             Ok(PublicKey::RSA(key)) => {
                 let bits = key.modulus.iter().skip_while(|byte| **byte == 0).count() * 8;
                 return (![2048, 3072, 4096].contains(&bits))

@@ -206,6 +206,30 @@ fn rejects_expired_certificates_and_keys_that_may_not_sign() {
 }
 
 #[test]
+fn explains_why_a_ca_certificate_cannot_be_a_peers_own() {
+    let root = ca("root");
+    let peer = party("peer", Some(&root), as_ca).der.into();
+    let algorithms = ring_provider(&[])
+        .unwrap()
+        .signature_verification_algorithms;
+    let now =
+        rustls::pki_types::UnixTime::since_unix_epoch(std::time::Duration::from_secs(1 << 30));
+    let trust = Trust::load(&pem(&[&root])).unwrap();
+    let verified = trust.verify(
+        &peer,
+        &[],
+        webpki::KeyUsage::client_auth(),
+        now,
+        &algorithms,
+    );
+    let error = verified.err().unwrap().to_string();
+    assert!(
+        error.contains("CA:TRUE") && error.contains("openssl x509"),
+        "{error}"
+    );
+}
+
+#[test]
 fn validates_the_path_of_a_v1_certificate() {
     let (root, impostor) = (ca("root"), ca("root"));
     let trust = pem(&[&root]);

@@ -7,6 +7,7 @@ use rustls::pki_types::{CertificateDer, SignatureVerificationAlgorithm, TrustAnc
 use rustls::{CertificateError, DistinguishedName, OtherError};
 use webpki::{EndEntityCert, KeyUsage, VerifiedPath};
 use x509_parser::prelude::{X509Certificate, X509Version};
+use x509_parser::public_key::PublicKey;
 
 use super::parse_certificate;
 use super::v1::EndEntity;
@@ -64,6 +65,11 @@ impl Trust {
         algorithms: &WebPkiSupportedAlgorithms,
     ) -> Result<Verified, CertificateError> {
         let certificate = parse_certificate(der).ok_or(CertificateError::BadEncoding)?;
+        if has_short_rsa_key(&certificate) {
+            return Err(unsupported(
+                "the certificate's RSA key has fewer than 2048 bits",
+            ));
+        }
         if self.certificates.iter().any(|trusted| trusted == der) {
             check_validity(&certificate, now)?;
             return Ok(Verified {
@@ -145,6 +151,22 @@ fn check_validity(
     Ok(())
 }
 
+/// Checks for an RSA key below 2048 bits, for which ring would only report a bad signature.
+fn has_short_rsa_key(certificate: &X509Certificate<'_>) -> bool {
+    matches!(certificate.public_key().parsed(), Ok(PublicKey::RSA(key)) if key.modulus.len() < 256)
+}
+
+/// Builds the error for a certificate that Java accepts and webpki does not.
+fn unsupported(reason: &str) -> CertificateError {
+    let message = format!(
+        "{reason}; issue a new one from an RSA-2048 key and CA: `openssl x509 -req -sha256 -in peer.csr -CA ca.pem \
+         -CAkey ca-key.pem -out peer.pem`"
+    );
+    CertificateError::Other(OtherError(
+        Box::<dyn std::error::Error + Send + Sync>::from(message).into(),
+    ))
+}
+
 /// Maps webpki's error to the one that selects the TLS alert.
 fn certificate_error(error: webpki::Error) -> CertificateError {
     use webpki::Error;
@@ -159,6 +181,13 @@ fn certificate_error(error: webpki::Error) -> CertificateError {
         Error::InvalidSignatureForPublicKey => CertificateError::BadSignature,
         Error::RequiredEkuNotFoundContext(_) => CertificateError::InvalidPurpose,
         Error::BadDer | Error::BadDerTime | Error::TrailingData(_) => CertificateError::BadEncoding,
+        Error::CaUsedAsEndEntity => {
+            unsupported("the certificate has CA:TRUE and is not in the truststore itself")
+        }
+        Error::UnsupportedSignatureAlgorithmContext(_)
+        | Error::UnsupportedSignatureAlgorithmForPublicKeyContext(_) => unsupported(
+            "a certificate is signed with an unsupported algorithm, such as SHA-1, DSA or ECDSA P-521",
+        ),
         other => CertificateError::Other(OtherError(Arc::new(other))),
     }
 }
