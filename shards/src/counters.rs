@@ -107,7 +107,7 @@ counters! {
     Denials => "denials",
     /// An answer held its client up: a quota was used up.
     Throttled => "throttled",
-    /// An event is missing from the audit log: its category was over its limit, or the write failed.
+    /// The audit log has dropped an event: its category was over its limit, or the write failed.
     AuditDropped => "audit_dropped",
     /// A connection was closed: it sent what is no request, or one that is too large.
     ClosedBadRequest => "closed_bad_request",

@@ -61,7 +61,7 @@ def administer(cli, sasl):
     cli.ends("acls", "allow", "bob", "read", "topic:sales")
     cli.ends("acls", "remove", "bob", "-y")
     cli.ends("quotas", "set", "--user", "bob", "produce=1000000")
-    cli.ends("tokens", "expire", token, "-b", sasl, *login_options())
+    cli.ends("tokens", "expire", "-b", sasl, *login_options(), "--", token)
     cli.ends("users", "remove", "bob", "-y")
     return token, token_password
 
