@@ -403,7 +403,7 @@ fn memory() -> Knob {
     };
     Knob {
         name: "memory",
-        title: "--memory: three eighths of it are the tail cache",
+        title: "--memory: 9/32 of it is the tail cache",
         positions: vec![
             position("64MiB", &["--memory", "64MiB"]),
             position("256MiB", &["--memory", "256MiB"]),

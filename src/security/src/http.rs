@@ -104,7 +104,7 @@ mod tests {
     fn an_error_omits_the_credentials_in_a_url() {
         let url = "gopher://user:hunter2@127.0.0.1:1/keys?key=hunter2";
         assert_eq!(redact_url(url), "gopher://127.0.0.1:1/keys");
-        let error = keys(url).unwrap_err();
+        let error = keys(url, None).unwrap_err();
         assert!(!error.contains("hunter2"), "{error}");
     }
 }

@@ -249,7 +249,8 @@ mod tests {
     fn topic_scope_depends_on_the_host_only_if_an_acl_names_it() {
         let (rules, mut acls) = (Rules::default(), Acls::default());
         let scope = |acls: &Acls, user: &str, host: &str| {
-            Judge::new(Principal::user(user), host.parse().unwrap()).topic_scope(0, (&rules, acls))
+            Judge::new(Principal::user(user).unwrap(), host.parse().unwrap())
+                .topic_scope(0, (&rules, acls))
         };
         let alice = scope(&acls, "alice", "10.0.0.1");
         assert_ne!(alice, scope(&acls, "bob", "10.0.0.1"));

@@ -161,7 +161,8 @@ mod tests {
     fn one_principal_cannot_take_all_permits() {
         simulate(async {
             let queue = PatternQueue::new();
-            let [alice, bob, carol] = ["alice", "bob", "carol"].map(Principal::user);
+            let [alice, bob, carol] =
+                ["alice", "bob", "carol"].map(|name| Principal::user(name).unwrap());
             {
                 let first = queue.compile(&alice, "a").await.unwrap();
                 let mut again = pin!(queue.compile(&alice, "a"));
@@ -184,7 +185,7 @@ mod tests {
         simulate(async {
             let queue = PatternQueue::new();
             let pattern = queue
-                .compile(&Principal::user("alice"), ".*")
+                .compile(&Principal::user("alice").unwrap(), ".*")
                 .await
                 .unwrap();
             let checks = Cell::new(0);

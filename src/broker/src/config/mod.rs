@@ -15,6 +15,8 @@ mod topic_config;
 mod topic_keys;
 mod transaction_keys;
 
+use std::collections::BTreeSet;
+
 use crate::BrokerError;
 
 pub use alter::Alteration;
@@ -70,7 +72,7 @@ pub struct ConfigQuery {
     /// Of what.
     pub resource: ConfigResource,
     /// Only these names; `None` is all.
-    pub names: Option<std::collections::BTreeSet<String>>,
+    pub names: Option<BTreeSet<String>>,
 }
 
 /// One configuration as DescribeConfigs and CreateTopics list it.

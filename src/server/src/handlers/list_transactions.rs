@@ -1,8 +1,11 @@
 //! ListTransactions: the transactional ids of all coordinators, by state, producer, age and name if asked.
 
+use std::sync::Arc;
+
 use tailwater_broker::error_code::NONE;
 use tailwater_broker::transaction::{Filters, Listed, State};
 use tailwater_security::{Operation, ResourceType};
+use tailwater_shards::YieldingIterator;
 use tailwater_wire::messages::list_transactions_response::TransactionState;
 use tailwater_wire::messages::{
     ListTransactionsRequest, ListTransactionsResponse, ProducerId, TransactionalId,
@@ -21,14 +24,7 @@ pub(crate) async fn handle(
     context: &RequestContext,
     request: ListTransactionsRequest,
 ) -> Response {
-    let mut response = listed(shard, context, request).await;
-    let authorizer = context.authorizer(shard);
-    let sees = |state: &TransactionState| {
-        let id = &state.transactional_id;
-        authorizer.sees(Operation::Describe, ResourceType::TransactionalId, id)
-    };
-    response.transaction_states.retain(sees);
-    Response::ListTransactions(response)
+    Response::ListTransactions(listed(shard, context, request).await)
 }
 
 async fn listed(
@@ -67,9 +63,7 @@ async fn listed(
     };
     let filters = Filters {
         states,
-        producer_ids: std::sync::Arc::new(
-            request.producer_id_filters.iter().map(|id| id.0).collect(),
-        ),
+        producer_ids: Arc::new(request.producer_id_filters.iter().map(|id| id.0).collect()),
         longer_than_ms: (request.duration_filter >= 0).then_some(request.duration_filter),
     };
     let found = match shard.broker.list_transactions(filters).await {
@@ -84,9 +78,14 @@ async fn listed(
             Ok(matched) => matched,
             Err(error) => return response.with_error_code(error.code()),
         },
-        None => found,
+        None => {
+            found
+                .into_iter()
+                .filter_yielding(|listed| sees(&listed.id))
+                .await
+        }
     };
-    let states = found.iter().map(answer).collect();
+    let states = found.iter().map(answer).collect_yielding().await;
     response
         .with_error_code(NONE)
         .with_transaction_states(states)

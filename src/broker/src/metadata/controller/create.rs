@@ -5,7 +5,7 @@ use super::{
     too_many_partitions,
 };
 use crate::BrokerError;
-use crate::config::topic_overrides;
+use crate::config::{Overrides, topic_overrides};
 use crate::metadata::change::Change;
 use crate::metadata::topic_name::{can_collide, check_topic_name, collision_key};
 use crate::metadata::{CreateTopic, CreateTopicOutcome, CreatedTopic};

@@ -48,7 +48,6 @@ struct Usage {
     worker_jobs: usize,
     /// False if the broker closed the connection instead.
     has_response: bool,
-    slowest: (std::time::Duration, &'static str), //TMP
 }
 
 fn start(allow_everyone: bool) -> Cluster {
@@ -87,14 +86,7 @@ fn measure(cluster: &mut Cluster, frame: Bytes) -> Usage {
     });
     let (mut usage, mut allocated) = (Usage::default(), 0);
     while outcome.get().is_none() {
-        let began = cpu(); //TMP
         let step = allocation_counter::measure(|| assert!(cluster.simulation.step_once()));
-        let took = cpu() - began; //TMP
-        if let Some(task) = shard_task.get()
-            && task != "worker thread"
-        {
-            usage.slowest = usage.slowest.max((took, task));
-        } //TMP
         usage.peak_bytes = usage.peak_bytes.max(allocated + step.bytes_max as i64);
         allocated += step.bytes_current;
         match shard_task.get() {
@@ -109,20 +101,6 @@ fn measure(cluster: &mut Cluster, frame: Bytes) -> Usage {
     usage.has_response = outcome.get() == Some(true);
     usage
 }
-fn cpu() -> std::time::Duration {
-    let t = rustix_cpu();
-    std::time::Duration::from_nanos(t)
-} //TMP
-fn rustix_cpu() -> u64 {
-    #[repr(C)]
-    struct T(i64, i64);
-    unsafe extern "C" {
-        fn clock_gettime(c: i32, t: *mut T) -> i32;
-    }
-    let mut t = T(0, 0);
-    unsafe { clock_gettime(3, &mut t) };
-    (t.0 * 1_000_000_000 + t.1) as u64
-} //TMP
 
 impl Usage {
     fn is_within_limits(&self) -> bool {
@@ -158,7 +136,6 @@ fn violations(cluster: &mut Cluster, api: ApiKey, topic_id: Uuid, fill: Fill) ->
             let count = (WORKING_BYTES_MAX - cost(1)) / per_element * 95 / 100;
             let usage = measure(cluster, schema.frame(&request(count)));
             let case = format!("{api:?} v{version} {array} x {count}, {fill:?}: {usage:?}");
-            println!("CASE {case}"); //TMP
             if !usage.is_within_limits() || !usage.has_response {
                 found.push(case);
             }
