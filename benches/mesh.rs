@@ -1,6 +1,6 @@
 //! What it costs to ask another shard: round trips between two pinned shards, by poll mode.
 //!
-//! `cargo bench -p tailwater-shards --bench mesh`. Prints nanoseconds for one call at a time, for
+//! `cargo bench --bench mesh`. Prints nanoseconds for one call at a time, for
 //! many at once what each takes of the whole, and how late the asker's timers are meanwhile. Needs
 //! two processors with nothing else to do.
 #![allow(

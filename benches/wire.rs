@@ -1,4 +1,4 @@
-//! Nanoseconds for what each produce and fetch pays here: `cargo bench -p tailwater-wire`.
+//! Nanoseconds for what each produce and fetch pays here: `cargo bench --bench wire`.
 
 #![allow(clippy::disallowed_methods, reason = "a benchmark looks at the clock")]
 #![allow(clippy::print_stdout, reason = "a benchmark prints")]

@@ -1,4 +1,4 @@
-//! What checking and rewriting one batch costs: `cargo bench -p tailwater-record`.
+//! What checking and rewriting one batch costs: `cargo bench --bench batch`.
 //!
 //! Batches of 1 KiB and 16 KiB (uncompressed) of records of 100 bytes and of one record, whose text
 //! compresses to about a third.

@@ -1,6 +1,6 @@
 //! What features of io_uring give, each beside what the `uring` engine would do without it.
 //!
-//! `cargo bench -p tailwater-shards --bench ring [-- DIRECTORY]`. Both ways take turns, round by round,
+//! `cargo bench --bench ring [-- DIRECTORY]`. Both ways take turns, round by round,
 //! on one core; a peer spins on another. Prints the median of the rounds and their range.
 #![allow(
     clippy::disallowed_methods,

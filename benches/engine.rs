@@ -1,6 +1,6 @@
 //! What the engine costs: a poll, durable writes, and a round trip over the loopback.
 //!
-//! `cargo bench -p tailwater-shards --bench engine [-- DIRECTORY]`. Prints microseconds; the
+//! `cargo bench --bench engine [-- DIRECTORY]`. Prints microseconds; the
 //! disk and the machine speak through every number, so compare within one run.
 #![allow(
     clippy::disallowed_methods,

@@ -1,4 +1,4 @@
-//! What a decision costs: `cargo bench -p tailwater-security`. Beside a hundred thousand entries of others, a user
+//! What a decision costs: `cargo bench --bench authorizer`. Beside a hundred thousand entries of others, a user
 //! with a hundred of their own is asked about a topic again and again, and about another each time.
 #![allow(missing_docs, reason = "criterion's macros make public items")]
 
