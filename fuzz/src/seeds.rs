@@ -117,12 +117,12 @@ fn records_codec(header: &BatchHeader) -> u8 {
     header.codec().id()
 }
 
-/// Puts seeds into the corpora of each target.
+/// Writes seed inputs for each target to `from/corpus/TARGET`, from where `fuzz/pack` adds them to the corpus.
 ///
 /// # Errors
 /// What was recorded cannot be read, or a seed not written.
 pub fn make(from: &Path) -> Result<(), Box<dyn Error>> {
-    let corpora = Corpora(Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus"));
+    let corpora = Corpora(from.join("corpus"));
     for entry in fs::read_dir(from.join("frames"))? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
