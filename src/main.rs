@@ -1,5 +1,4 @@
-//! The `tailwater` binary: the allocator and `main`. The rest is `tailwater-cli`, because a program that is
-//! optimised as a whole is optimised as the crate of its `main` says (`profile.dist`).
+//! The `tailwater` binary: the allocator and `main`. Everything else is in `tailwater-cli`.
 
 use std::process::ExitCode;
 

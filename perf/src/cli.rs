@@ -111,7 +111,11 @@ struct RunArgs {
 #[derive(Args)]
 struct CompareArgs {
     /// The Tailwater to be started, with one shard on `--broker-cpu`.
-    #[arg(long, value_name = "PROGRAM", default_value = "target/dist/tailwater")]
+    #[arg(
+        long,
+        value_name = "PROGRAM",
+        default_value = "target/release/tailwater"
+    )]
     broker: PathBuf,
     /// Further flags for it.
     #[arg(long = "broker-flag", value_name = "FLAG", allow_hyphen_values = true)]
@@ -142,7 +146,11 @@ struct CompareArgs {
 #[derive(Args)]
 struct TuneArgs {
     /// The Tailwater to be started, anew for each position.
-    #[arg(long, value_name = "PROGRAM", default_value = "target/dist/tailwater")]
+    #[arg(
+        long,
+        value_name = "PROGRAM",
+        default_value = "target/release/tailwater"
+    )]
     broker: PathBuf,
     /// Further flags for it.
     #[arg(long = "broker-flag", value_name = "FLAG", allow_hyphen_values = true)]

@@ -13,6 +13,7 @@ mod doctor;
 mod escape;
 mod logging;
 mod machine;
+mod panic_hook;
 #[cfg(feature = "tools")]
 mod playground;
 mod secure;
@@ -125,6 +126,7 @@ fn serve(
     #[cfg(feature = "tools")]
     let shows_messages = boot::console_messages(&settings).map_err(sentence)?;
     logging::start()?;
+    panic_hook::abort_on_panic();
     for settings::Warning { key, reason } in settings.warnings() {
         tracing::warn!(?key, %reason, "configuration warning");
     }
