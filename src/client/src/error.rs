@@ -21,7 +21,7 @@ pub enum Error {
         reason: io::Error,
     },
     /// Somebody answers there, but cannot be talked to in secret.
-    #[error("{addr} and this client agree on no encryption: {reason}")]
+    #[error("cannot establish an encrypted connection to {addr}: {reason}")]
     NotEncrypted {
         /// Where.
         addr: Address,

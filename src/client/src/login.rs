@@ -101,7 +101,7 @@ impl<S: Stream> Connection<S> {
         let answer = self.call(version, &request).await?;
         let sentence = answer.error_message.as_deref();
         Error::check(answer.error_code, sentence, || {
-            format!("{} lets nobody in", self.addr())
+            format!("authenticating to {}", self.addr())
         })?;
         let lifetime = u64::try_from(answer.session_lifetime_ms).unwrap_or(0);
         let lifetime = (lifetime > 0).then(|| Duration::from_millis(lifetime));

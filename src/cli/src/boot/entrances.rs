@@ -242,8 +242,8 @@ fn tls(own: &Own<'_>, logs_in: bool) -> Result<ServerTls, SettingsError> {
         (None, _, Some(chain)) => (chain.clone(), flag("tls-key").unwrap_or(chain)),
         (Some(chain), Some(key), None) => (chain, key),
         _ => {
-            let why = "encrypts, and needs a certificate and its key: files in PEM, by tls-cert and tls-key or \
-                       by ssl.keystore.location";
+            let why = "uses TLS and needs a certificate and its key: set ssl.keystore.location, or \
+                       ssl.keystore.certificate.chain and ssl.keystore.key, or tls-cert and tls-key";
             return Err(own.refuse("tls-cert", why.to_owned()));
         }
     };
@@ -355,8 +355,8 @@ fn oauth(own: &Own<'_>) -> Result<OAuth, SettingsError> {
     let allow_unsigned = handler.ends_with(".OAuthBearerUnsecuredValidatorCallbackHandler");
     let keys_url = own.of_mechanism("OAUTHBEARER", KEYS_URL).map(str::to_owned);
     if keys_url.is_none() && !allow_unsigned {
-        let why = "takes tokens of an identity provider (OAUTHBEARER), and needs to know its public keys: an \
-                   https:// or a file:// address of a JWKS";
+        let why = "enables OAUTHBEARER and needs the https:// or file:// URL of the identity provider's \
+                   JWKS";
         return Err(own.refuse(KEYS_URL, why.to_owned()));
     }
     let text = |key: &str| own.of_mechanism("OAUTHBEARER", &format!("sasl.oauthbearer.{key}"));

@@ -215,7 +215,7 @@ impl Credentials {
     }
 
     fn login(&self) -> anyhow::Result<Login> {
-        let missing = |key: &str| Usage(format!("security.protocol asks for a login: set {key}"));
+        let missing = |key: &str| Usage(format!("security.protocol requires SASL: set {key}"));
         let mechanism = self.text("sasl.mechanism").unwrap_or("SCRAM-SHA-256");
         let jaas = self
             .secret("sasl.jaas.config")?

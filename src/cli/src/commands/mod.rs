@@ -215,14 +215,15 @@ fn next_step(error: &anyhow::Error) -> Option<&'static str> {
             "is it another port, or one that wants TLS? -X security.protocol=SASL_SSL, or -F FILE with a client's settings"
         }
         Error::NotEncrypted { .. } => {
-            "-X ssl.ca.location=FILE names whose certificates are trusted"
+            "check the CA (ssl.truststore.location or ssl.ca.location), that the broker's certificate has \
+             this host name, and the client certificate (ssl.keystore.location) if one is required"
         }
         _ => match error.code() {
             Some(TOPIC_UNKNOWN) => "`tailwater topics list` shows which there are",
             Some(NO_LEADER) => {
                 "`tailwater topics describe` shows who leads what; -p names the other partitions"
             }
-            Some(LOGIN_FAILED) => "`tailwater users add` gives a user a password",
+            Some(LOGIN_FAILED) => "check the credentials; the broker's log has the reason",
             Some(TOPIC_EXISTS) => "`tailwater topics alter` changes it",
             _ => return None,
         },
