@@ -173,6 +173,31 @@ fn a_secret_on_the_command_line_logs_a_warning() {
 }
 
 #[test]
+fn audit_log_that_cannot_be_written_fails_startup() {
+    let mut setup = Setup::new("");
+    let file = setup.dir.path().join("missing/audit.log");
+    setup.options = setup.options.flag("--audit-log", text(&file));
+    let error = setup.error();
+    assert!(
+        error.contains("audit-log") && error.contains("cannot write"),
+        "{error}"
+    );
+}
+
+#[test]
+fn risky_oauth_settings_log_warnings() {
+    let setup = Setup::new(
+        "sasl.enabled.mechanisms=OAUTHBEARER\nsasl.oauthbearer.jwks.endpoint.url=http://127.0.0.1:1/jwks",
+    );
+    setup.options.start_on(SASL).stop_cleanly();
+    let log = setup.log();
+    assert!(
+        log.contains("use https://") && log.contains("expected.audience"),
+        "{log}"
+    );
+}
+
+#[test]
 fn values_that_kafka_accepts_are_clamped_with_a_warning() {
     let pairs = [
         ("message.max.bytes", "2147483647"),

@@ -381,6 +381,18 @@ fn oauth(own: &Own<'_>) -> Result<OAuth, SettingsError> {
     if allow_unsigned {
         super::unsecured_validator::configure(&mut expected, &oauth_jaas_options(own)?)
             .map_err(|why| own.refuse("oauthbearer.sasl.jaas.config", why))?;
+    } else if expected.audience.is_empty() {
+        let reason = "is not set, so every token with an `aud` claim is rejected";
+        own.settings
+            .warn("sasl.oauthbearer.expected.audience", reason);
+    }
+    if keys_url
+        .as_ref()
+        .is_some_and(|url| url.starts_with("http://"))
+    {
+        let reason =
+            "uses http://, so an attacker on the network can substitute keys; use https://";
+        own.settings.warn(KEYS_URL, reason);
     }
     Ok(OAuth {
         expected,

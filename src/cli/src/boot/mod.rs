@@ -153,9 +153,36 @@ fn security(settings: &Settings) -> Result<SecurityConfig, SettingsError> {
         console: None,
         audit_log: settings.parse("audit-log", |text| match text {
             "" | "topic:" => Err("expected a file, or topic:NAME".to_owned()),
-            text => Ok(text.to_owned()),
+            topic if topic.starts_with("topic:") => Ok(topic.to_owned()),
+            file => {
+                let data_dir = settings.value("data-dir").map(|(dir, _)| dir);
+                let checked =
+                    check_appendable(file.as_ref(), data_dir.unwrap_or_default().as_ref());
+                checked.map_err(|error| format!("cannot write to this file: {error}"))?;
+                Ok(file.to_owned())
+            }
         })?,
     })
+}
+
+/// Checks that the broker will be able to append to `file`, without leaving a new file behind.
+fn check_appendable(file: &std::path::Path, data_dir: &std::path::Path) -> std::io::Result<()> {
+    let mut options = std::fs::OpenOptions::new();
+    options.append(true);
+    let absolute = |path| std::path::absolute(path).ok();
+    match std::fs::metadata(file) {
+        Ok(found) if found.is_file() || found.is_dir() => options.open(file).map(drop),
+        // Opening a pipe would wait for its reader.
+        Ok(_) => Ok(()),
+        // The broker creates its data directory later.
+        Err(_) if !data_dir.exists() && file.parent().and_then(absolute) == absolute(data_dir) => {
+            Ok(())
+        }
+        Err(_) => options
+            .create(true)
+            .open(file)
+            .and_then(|_| std::fs::remove_file(file)),
+    }
 }
 
 /// Reads a secret from its file. Errors omit the path, in case the secret itself was given in its place.

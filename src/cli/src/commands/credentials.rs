@@ -11,6 +11,7 @@ use tailwater_client::{Config, Login};
 use tailwater_server::Protocol;
 
 use super::Usage;
+use crate::escape::notice;
 use crate::settings::jaas;
 
 /// Settings that hold a secret.
@@ -33,7 +34,7 @@ pub(super) fn is_reference(value: &str) -> bool {
 
 /// Warns that `argument` was given a secret instead of a reference to one.
 pub(super) fn warn_of_command_line_secret(argument: &str) {
-    eprintln!(
+    notice!(
         "warning: {argument}: a secret on the command line is visible to all local users; use file:PATH, \
          env:NAME or command:WORDS"
     );

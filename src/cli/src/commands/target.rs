@@ -9,6 +9,7 @@ use tailwater_client::{Address, Client, Config, Thread, block_on};
 
 use super::credentials::{self, Credentials};
 use super::{Usage, client_file, profiles};
+use crate::escape::notice;
 
 /// The variable that names brokers where no flag does.
 const BOOTSTRAP: &str = "TAILWATER_BOOTSTRAP";
@@ -116,7 +117,7 @@ impl Target {
             }
             if !ignored_keys.is_empty() {
                 let keys = ignored_keys.join(", ");
-                eprintln!(
+                notice!(
                     "warning: ignoring unsupported keys: {}",
                     keys.escape_debug()
                 );
