@@ -14,7 +14,6 @@ use tailwater_server::{Advertised, ListenerConfig, Mechanism, OAuth, Protocol, S
 use super::listeners::{Listener, Listeners, items};
 use super::required;
 use crate::settings::jaas;
-use crate::settings::secrets::unfold_pem;
 use crate::settings::{Settings, SettingsError, advertised, listened, number, words};
 
 const SCRAM: &str = "SCRAM-SHA-256,SCRAM-SHA-512";
@@ -301,8 +300,8 @@ fn client_auth(
 /// Returns the truststore for the JWKS endpoint, which Kafka takes from the options of the login module.
 fn jwks_truststore(own: &Own<'_>) -> Result<Option<Keystore>, SettingsError> {
     let mut options = oauth_jaas_options(own)?;
-    if let Some(pem) = options.get("ssl.truststore.certificates") {
-        return Ok(Some(Keystore::Text(Secret(unfold_pem(pem)))));
+    if let Some(pem) = options.remove("ssl.truststore.certificates") {
+        return Ok(Some(Keystore::Text(Secret(pem))));
     }
     let password = options.remove("ssl.truststore.password").map(Secret);
     let path = options.remove("ssl.truststore.location");

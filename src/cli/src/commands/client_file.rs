@@ -8,7 +8,6 @@ use anyhow::Context as _;
 use super::Usage;
 use crate::settings::properties::{self, Entry};
 use crate::settings::providers::Providers;
-use crate::settings::secrets::unfold_pem;
 
 const JAAS: &str = "sasl.jaas.config";
 
@@ -56,7 +55,6 @@ fn parse(bytes: &[u8], is_supported: fn(&str, &str) -> bool) -> Result<ClientFil
             let value = match &**key {
                 // Java trims every value. This key is librdkafka's, which keeps trailing spaces.
                 "sasl.password" => value,
-                _ if value.contains("-----BEGIN ") => unfold_pem(&value),
                 _ => value.trim().to_owned(),
             };
             file.settings.push((key.clone(), value));

@@ -42,25 +42,8 @@ pub(super) fn is_plausible_key(key: &str, value: &str) -> bool {
     has_value && key.chars().all(is_key_char) && (key.contains('.') || is_lower_case)
 }
 
-/// Puts the markers and base64 runs of inline PEM on lines of their own. Continuation lines in a properties file
-/// join them into one line, which Kafka accepts and PEM readers do not.
-pub(crate) fn unfold_pem(text: &str) -> String {
-    let mut lines = Vec::new();
-    for part in text.split("-----") {
-        if part.starts_with("BEGIN ") || part.starts_with("END ") {
-            lines.push(format!("-----{part}-----"));
-        } else if part.contains(':') {
-            // Headers (RFC 1421) and the explanatory text between blocks have spaces of their own.
-            lines.push(part.trim().to_owned());
-        } else {
-            lines.extend(part.split_whitespace().map(str::to_owned));
-        }
-    }
-    lines.join("\n")
-}
-
 impl Settings {
-    /// Resolves config provider placeholders and inline PEM, and warns of secrets on the command line.
+    /// Resolves config provider placeholders, and warns of secrets on the command line.
     ///
     /// # Errors
     /// A provider or a placeholder is invalid, or a key that messages show contains a secret.
@@ -85,7 +68,7 @@ impl Settings {
                      file, in the environment or through a config provider",
                 );
             }
-            let mut value = providers
+            let value = providers
                 .resolve(&value)
                 .map_err(|reason| self.reject(&name, reason))?;
             let is_shown =
@@ -94,26 +77,8 @@ impl Settings {
                 let reason = "it contains a secret: check for a stray backslash, or for PEM in place of a file name";
                 return Err(Self::bad(&name, &value, &source, reason.to_owned()));
             }
-            if is_public || base_name == Some("ssl.keystore.key") {
-                value = unfold_pem(&value);
-            }
             self.put(&name, value, source);
         }
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn pem_is_unfolded_with_or_without_spaces() {
-        let pem = "-----BEGIN A B-----\nYQ\n==\n-----END A B-----\n-----BEGIN C-----\nYg==\n-----END C-----";
-        assert_eq!(unfold_pem(pem), pem);
-        assert_eq!(unfold_pem(&pem.replace('\n', " ")), pem);
-        assert_eq!(unfold_pem(&pem.replace('\n', "")), pem.replace("Q\n", "Q"));
-        let with_headers = "-----BEGIN A-----\nProc-Type: 4,ENCRYPTED\n\nYQ==\n-----END A-----";
-        assert_eq!(unfold_pem(with_headers), with_headers);
     }
 }

@@ -9,9 +9,11 @@ use crate::asn1::Element;
 /// Parses certificates and private keys. Other blocks, text between blocks and `#` comments are skipped.
 pub(super) fn parse(bytes: &[u8]) -> Result<Entries, StoreError> {
     let text = String::from_utf8_lossy(bytes);
+    // In a value that was joined into one line, a leading comment has no end.
+    let is_joined = text.lines().nth(1).is_none();
     let lines = text
         .lines()
-        .filter(|line| !line.trim_start().starts_with('#'));
+        .filter(|line| is_joined || !line.trim_start().starts_with('#'));
     let text = lines.collect::<Vec<_>>().join("\n");
     let mut entries = Entries::default();
     for block in text.split("-BEGIN").skip(1) {
@@ -60,4 +62,18 @@ fn decode(body: &str) -> Result<Vec<u8>, StoreError> {
     }
     let der = crate::from_base64(&base64).filter(|der| !der.is_empty());
     der.ok_or(StoreError::MalformedPem)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_comment_hides_only_its_own_line() {
+        let block = "-----BEGIN CERTIFICATE----- MAA= -----END CERTIFICATE-----";
+        let count = |text: String| parse(text.as_bytes()).unwrap().certificates.len();
+        assert_eq!(count(format!("# {block}\n{block}\n")), 1);
+        assert_eq!(count(format!("# Issuer: a {block} # Issuer: b {block}")), 2);
+        assert_eq!(count(format!("{block}{block}").replace("- ", "-")), 2);
+    }
 }
