@@ -11,9 +11,6 @@ use tailwater_wire::ApiKey;
 use super::change::{ChangeRecord, Text};
 use super::events::{Action, Category, Entry};
 
-/// Occurs in the line of every change and in no other: inside a JSON string its quotes would be escaped.
-pub(super) const CHANGE_MARKER: &str = r#""message":"change""#;
-
 /// An OCSF `status_id` and its name.
 type Status = (u8, &'static str);
 
@@ -64,6 +61,15 @@ pub(super) fn change(record: &ChangeRecord) -> String {
         json!({"resources": [{"type": kind, "name": name, "data": change.details()}]}),
     ];
     line(&merge(parts))
+}
+
+/// Returns the API's name if the line is that of a change.
+pub(super) fn api_of_change(line: &str) -> Option<&str> {
+    // A client cannot forge either marker: inside a JSON string their quotes would be escaped.
+    let (_, rest) = line.split_once(r#""api":{"operation":""#)?;
+    let (api, _) = rest.split_once('"')?;
+    let is_name = api.bytes().all(|byte| byte.is_ascii_alphanumeric());
+    (is_name && line.contains(r#""message":"change""#)).then_some(api)
 }
 
 /// Returns the line that counts the events of a category that were over its limit.

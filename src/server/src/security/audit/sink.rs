@@ -1,5 +1,6 @@
 //! Where the audit log is written: a file that is rotated, or a topic.
 
+use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
@@ -13,12 +14,14 @@ use tailwater_broker::{Broker, BrokerError};
 use tailwater_record::{BatchBuilder, NewRecord};
 use tailwater_shards::{apart, shard, wall_clock_ms};
 
-use super::ocsf::CHANGE_MARKER;
+use super::ocsf::api_of_change;
 
 /// A file that has grown to so many bytes gets a number, and another begins.
 const FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// Of those with a number the oldest goes.
 const OLD_FILES_MAX: u32 = 9;
+/// The rotated files that are kept of each API's archive of changes.
+const OLD_ARCHIVES_MAX: u32 = 1;
 /// Bytes of lines that one batch of a topic has.
 const BATCH_BYTES_MAX: usize = 128 * 1024;
 const PRODUCE_MAX: Duration = Duration::from_secs(10);
@@ -70,7 +73,8 @@ pub(super) async fn write(
 }
 
 /// Appends lines, after rotating the file if it is full. With `keeps_changes`, the changes in the file that rotation
-/// deletes move to `PATH.changes`, so that a flood of other events cannot push them off the disk.
+/// deletes move to `PATH.changes.API`. A flood of events, or of changes that need few or no ACLs, then cannot push
+/// the changes of other APIs off the disk.
 #[expect(clippy::disallowed_methods, reason = "on a thread of its own")]
 fn append(
     path: &Path,
@@ -85,14 +89,17 @@ fn append(
     if current.is_some_and(|of| of.len() >= FILE_BYTES_MAX) {
         *file = None;
         let numbered = |number: u32| PathBuf::from(format!("{}.{number}", path.display()));
-        if keeps_changes && let Ok(oldest) = File::open(numbered(OLD_FILES_MAX)) {
-            let changes = changes_in(oldest)?;
-            if !changes.is_empty() {
-                let archive = PathBuf::from(format!("{}.changes", path.display()));
+        let old_files_max = match keeps_changes {
+            true => OLD_FILES_MAX,
+            false => OLD_ARCHIVES_MAX,
+        };
+        if keeps_changes && let Ok(oldest) = File::open(numbered(old_files_max)) {
+            for (api, changes) in changes_by_api(oldest)? {
+                let archive = PathBuf::from(format!("{}.changes.{api}", path.display()));
                 append(&archive, &mut None, &changes, false)?;
             }
         }
-        for number in (1..OLD_FILES_MAX).rev() {
+        for number in (1..old_files_max).rev() {
             // Those that are not there yet.
             let _missing = std::fs::rename(numbered(number), numbered(number + 1));
         }
@@ -113,11 +120,14 @@ fn append(
     Ok(())
 }
 
-fn changes_in(file: File) -> std::io::Result<Vec<String>> {
-    let mut changes = Vec::new();
+fn changes_by_api(file: File) -> std::io::Result<BTreeMap<String, Vec<String>>> {
+    let mut changes: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for line in BufReader::new(file).split(b'\n') {
-        let line = String::from_utf8(line?).ok();
-        changes.extend(line.filter(|line| line.contains(CHANGE_MARKER)));
+        if let Ok(line) = String::from_utf8(line?)
+            && let Some(api) = api_of_change(&line)
+        {
+            changes.entry(api.to_owned()).or_default().push(line);
+        }
     }
     Ok(changes)
 }
@@ -182,24 +192,48 @@ async fn produce_batch(broker: &Broker, topic: &str, lines: &[String]) -> Result
 #[cfg(test)]
 #[expect(clippy::disallowed_methods, reason = "files of a test")]
 mod tests {
+    use tailwater_security::Principal;
+    use tailwater_wire::ApiKey;
+
+    use super::super::change::{Change, ChangeRecord};
+    use super::super::ocsf;
     use super::*;
 
+    fn change(api: ApiKey, time_ms: u32) -> String {
+        ocsf::change(&ChangeRecord {
+            time_ms: time_ms.into(),
+            principal: Principal::user(r#""api":{"operation":"Forged""#).unwrap(),
+            host: [127, 0, 0, 1].into(),
+            api,
+            is_certain: true,
+            change: Change::Interrupted,
+        })
+    }
+
     #[test]
-    fn rotation_deletes_the_oldest_file_but_keeps_its_changes() {
+    fn a_flood_of_events_and_changes_does_not_displace_the_changes_of_another_api() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("audit");
+        let read = |extension| std::fs::read_to_string(path.with_extension(extension)).unwrap();
+        // Makes a file full without writing that much.
+        let fill = |path: &Path| {
+            let file = OpenOptions::new().write(true).open(path);
+            file.and_then(|file| file.set_len(FILE_BYTES_MAX))
+        };
+        let flood = |round| change(ApiKey::CreateDelegationToken, round);
+        let deletion = change(ApiKey::DeleteTopics, 0);
         let mut file = None;
-        for round in 0..OLD_FILES_MAX + 3 {
-            let lines = [format!("{round}"), format!("{CHANGE_MARKER} {round}")];
-            append(&path, &mut file, &lines, true).unwrap();
-            // Full, without so much being written.
-            file.as_ref().unwrap().set_len(FILE_BYTES_MAX).unwrap();
+        append(&path, &mut file, std::slice::from_ref(&deletion), true).unwrap();
+        for round in 0..OLD_FILES_MAX + 4 {
+            append(&path, &mut file, &["event".to_owned(), flood(round)], true).unwrap();
+            fill(&path).unwrap();
+            let _not_created_yet = fill(&path.with_extension("changes.CreateDelegationToken"));
         }
+        assert_eq!(read("changes.DeleteTopics"), deletion + "\n");
+        assert!(read("changes.CreateDelegationToken").starts_with(&flood(2)));
+        assert!(read("changes.CreateDelegationToken.1").starts_with(&flood(1)));
+        assert!(read("1").starts_with(&format!("event\n{}", flood(OLD_FILES_MAX + 2))));
         let names = std::fs::read_dir(dir.path()).unwrap().count();
-        assert_eq!(names, 2 + OLD_FILES_MAX as usize);
-        let kept = std::fs::read_to_string(path.with_extension("changes")).unwrap();
-        assert_eq!(kept, format!("{CHANGE_MARKER} 0\n{CHANGE_MARKER} 1\n"));
-        let newest = std::fs::read(path.with_extension("1")).unwrap();
-        assert!(newest.starts_with(format!("{}\n", OLD_FILES_MAX + 1).as_bytes()));
+        assert_eq!(names, 4 + OLD_FILES_MAX as usize);
     }
 }

@@ -63,7 +63,7 @@ fn floods_are_limited_by_category_and_client_and_displace_no_change() {
     });
     let marked = lines
         .iter()
-        .filter(|line| line.contains(ocsf::CHANGE_MARKER));
+        .filter(|line| ocsf::api_of_change(line).is_some());
     assert_eq!(marked.count(), AUDIT_CHANGES_MAX + 1);
     let lines: Vec<Value> = lines.iter().map(|line| line.parse().unwrap()).collect();
     let of = |message: &'static str| lines.iter().filter(move |line| line["message"] == message);
@@ -117,14 +117,14 @@ fn a_failed_write_is_retried_and_never_blocks_administration() {
 
 #[test]
 fn a_name_cannot_break_its_line_or_pass_for_a_change() {
-    let name = format!("\n\u{85}\u{2028}\u{9b}{}", ocsf::CHANGE_MARKER);
+    let name = "\n\u{85}\u{2028}\u{9b}\"message\":\"change\"".to_owned();
     let user = name.clone();
     let lines = Simulation::new(1).run(async move {
         let audit = audit();
         authorize(&audit, &user, Operation::Read, "t", false);
         flushed(&audit).await
     });
-    assert!(lines[0].is_ascii() && !lines[0].contains(ocsf::CHANGE_MARKER));
+    assert!(lines[0].is_ascii() && ocsf::api_of_change(&lines[0]).is_none());
     assert_eq!(
         lines[0].parse::<Value>().unwrap()["actor"]["user"]["name"],
         name
