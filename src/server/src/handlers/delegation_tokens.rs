@@ -122,6 +122,16 @@ pub(crate) async fn create(
     }
 }
 
+/// Generates a token id. As in Kafka it never starts with `-`, which command lines read as an option.
+fn new_token_id(mut random: impl FnMut() -> [u8; 16]) -> Arc<str> {
+    loop {
+        let id = kafka_uuid(Uuid::from_bytes(random()));
+        if !id.starts_with('-') {
+            return Arc::from(id);
+        }
+    }
+}
+
 /// Issued now, for as long as was asked and is allowed.
 fn new_token(
     shard: &Shard,
@@ -138,7 +148,7 @@ fn new_token(
     let max_ms = now_ms.saturating_add(life_ms);
     let renewers = request.renewers.iter();
     Token {
-        id: Arc::from(kafka_uuid(Uuid::from_bytes(random_uuid()))),
+        id: new_token_id(random_uuid),
         renewers: renewers
             .map(|own| Arc::from(format!("User:{}", &*own.principal_name)))
             .collect(),
@@ -298,4 +308,16 @@ fn described(
         .with_token_id(text(&*token.id))
         .with_hmac(Token::hmac(&token.id, secret).into())
         .with_renewers(renewers.collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_id_never_starts_with_a_hyphen() {
+        let mut random = [[0xf8; 16], [0; 16]].into_iter();
+        let id = new_token_id(|| random.next().unwrap());
+        assert_eq!(&*id, "AAAAAAAAAAAAAAAAAAAAAA");
+    }
 }
