@@ -15,6 +15,8 @@ from .sasl import CREATE_ACLS, CREATE_TOPICS, METADATA, Connection, array, strin
 
 PASSWORD, BEARER = "password-hunter2", "aGVhZGVy.Y2xhaW1z.aHVudGVyMg"
 FLOOD = 10_001
+OFFSET_COMMIT, FIND_COORDINATOR, DELETE_RECORDS, ALTER_CONFIGS, CREATE_PARTITIONS = 8, 10, 21, 33, 37
+DELETE_GROUPS, INCREMENTAL_ALTER_CONFIGS, OFFSET_DELETE = 42, 44, 47
 
 
 def start(work, log):
@@ -45,6 +47,22 @@ def fail_to_authenticate(sasl):
             connection.send(message)
 
 
+def change_topic_and_group(address):
+    """Changes the configs, partitions and records of `orders`, and deletes an offset and a group."""
+    topic, timeout = string("orders"), struct.pack(">i", 60_000)
+    with Connection(address) as admin:
+        admin.call(ALTER_CONFIGS, 1, array([b"\2" + topic + array([string("retention.bytes") + string("1000")])]) + b"\0")
+        admin.call(INCREMENTAL_ALTER_CONFIGS, 0, array([b"\2" + topic + array([string("segment.ms") + b"\0" + string("600000")])]) + b"\0")
+        admin.call(CREATE_PARTITIONS, 1, array([topic + struct.pack(">ii", 7, -1)]) + timeout + b"\0")
+        admin.call(DELETE_RECORDS, 1, array([topic + array([struct.pack(">iq", 0, -1)])]) + timeout)
+        offsets = array([topic + array([struct.pack(">iq", partition, 0) + string("") for partition in (0, 1)])])
+        commit = string("readers") + struct.pack(">i", -1) + string("") + offsets
+        admin.call(FIND_COORDINATOR, 0, string("readers"))
+        wait_until("the offsets are committed", lambda: admin.call(OFFSET_COMMIT, 5, commit).data.endswith(b"\0\0"))
+        admin.call(OFFSET_DELETE, 0, string("readers") + array([topic + array([struct.pack(">i", 1)])]))
+        admin.call(DELETE_GROUPS, 1, array([string("readers")]))
+
+
 def administer(cli, sasl):
     """Floods the log with denials, then makes changes. Returns a delegation token's id and password."""
     cli.ends("users", "add", "bob", stdin=f"{PASSWORD}\n".encode())
@@ -57,11 +75,12 @@ def administer(cli, sasl):
     with Connection(sasl) as connection:
         connection.scram(token, token_password, ",tokenauth=true")
     cli.ends("topics", "create", "orders", "-c", "retention.ms=1234567")
+    change_topic_and_group(cli.address)
     cli.ends("topics", "delete", "orders", "-y")
     cli.ends("acls", "allow", "bob", "read", "topic:sales")
     cli.ends("acls", "remove", "bob", "-y")
     cli.ends("quotas", "set", "--user", "bob", "produce=1000000")
-    cli.ends("tokens", "expire", "-b", sasl, *login_options(), "--", token)
+    cli.ends("tokens", "expire", token, "-b", sasl, *login_options())
     cli.ends("users", "remove", "bob", "-y")
     return token, token_password
 
@@ -78,6 +97,13 @@ def check_changes(report, lines, token):
         ("CreateTopics", "Create", "hasty", {"partitions": 1}),
         ("Metadata", "Create", "automatic", {"auto_created": True}),
         ("CreateTopics", "Update", "orders", {"key": "retention.ms", "value": "1234567"}),
+        ("AlterConfigs", "Update", "orders", {"operation": "DELETE_ALL"}),
+        ("AlterConfigs", "Update", "orders", {"key": "retention.bytes", "value": "1000"}),
+        ("IncrementalAlterConfigs", "Update", "orders", {"operation": "SET", "key": "segment.ms", "value": "600000"}),
+        ("CreatePartitions", "Update", "orders", {"partitions": 7}),
+        ("DeleteRecords", "Delete", "orders", {"partition": 0, "low_watermark": 0}),
+        ("OffsetDelete", "Delete", "readers", {"topic": "orders", "partition": 1}),
+        ("DeleteGroups", "Delete", "readers", {}),
         ("DeleteTopics", "Delete", "orders", {}),
         ("CreateAcls", "Create", "sales", acl),
         ("DeleteAcls", "Delete", "sales", acl),
