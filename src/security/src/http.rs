@@ -15,7 +15,7 @@ const KEYS_BYTES_MAX: u64 = 1024 * 1024;
 const ANSWER_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
 /// The keys at a `file://`, `https://` or `http://` address, as they are published. Takes as long as the provider:
-/// up to ten seconds. HTTPS trusts the CAs in `trust`, or else the system's.
+/// up to ten seconds. HTTPS trusts the CAs in `trust`, or else the system's, and is never redirected to plain HTTP.
 ///
 /// # Errors
 /// One sentence.
@@ -33,8 +33,12 @@ pub fn keys(url: &str, trust: Option<&Keystore>) -> Result<Vec<u8>, String> {
         ureq::Error::BadUri(_) => format!("{} is not a valid URL", redact_url(url)),
         error => format!("cannot fetch {}: {error}", redact_url(url)),
     };
+    let is_https = url.to_ascii_lowercase().starts_with("https:");
     let mut answer = agent(PROVIDER_MAX, true, trust)?
         .get(url)
+        .config()
+        .https_only(is_https)
+        .build()
         .call()
         .map_err(failed)?;
     let body = answer.body_mut().with_config().limit(KEYS_BYTES_MAX);

@@ -286,12 +286,12 @@ impl Shard {
         let tls = timeout(LOGIN_MAX, Box::pin(accepting)).await;
         let tls = tls.unwrap_or(Err(HandshakeError::TooSlow))?;
         count(Counter::Handshakes);
-        let principal = match tls.peer_certificate() {
-            None => Principal::anonymous(),
-            Some(shown) => {
-                let owner = self.entrance.owner_of(&shown);
-                owner.ok_or(HandshakeError::Nobody)?
-            }
+        let certificate = tls.peer_certificate();
+        let principal = match certificate.map(|der| self.entrance.owner_of(&der)) {
+            Some(Some(principal)) => principal,
+            // With SASL, the principal does not come from the certificate, so no mapping rule has to match.
+            Some(None) if self.entrance.sasl.is_none() => return Err(HandshakeError::Nobody),
+            _ => Principal::anonymous(),
         };
         Ok((Transport::new(stream, Some(tls)), principal))
     }

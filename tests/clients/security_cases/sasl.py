@@ -40,9 +40,11 @@ class Reader:
 class Connection:
     """One connection. The authentication methods return Kafka's error code."""
 
-    def __init__(self, address):
+    def __init__(self, address, tls_context=None):
         host, port = address.split(":")
         self.socket = socket.create_connection((host, int(port)), 60)
+        if tls_context:
+            self.socket = tls_context.wrap_socket(self.socket)
         self.input = self.socket.makefile("rb")
         self.session_lifetime_ms = None
 

@@ -6,6 +6,7 @@ delegation token that it creates.
 import json
 import os
 import re
+import select
 import socket
 import ssl
 import struct
@@ -15,6 +16,8 @@ from pathlib import Path
 
 import brokers
 from cli import BINARY
+
+from .sasl import Connection
 
 STORE_PASSWORD, KEY_PASSWORD = "store-hunter2", "key-hunter2"
 REJECTED, ANONYMOUS = "(rejected)", "(anonymous)"
@@ -260,7 +263,7 @@ def check_startup_errors(report, work):
     secrets = [key.splitlines()[3], json.dumps(list(key.splitlines()[3].encode()))[1:-1], "hunter2"]
     for reason, settings in [
         ("malformed PEM", keystore("truncated.pem")),
-        ("where a file name is expected", {"ssl.keystore.location": inline(work, "broker.key")}),
+        ("in place of a file name", {"ssl.keystore.location": inline(work, "broker.key")}),
         ("set ssl.key.password", keystore("aes.pem")),
         ("set ssl.key.password", keystore("both.jks")),
         ("ssl.key.password is wrong", keystore("3des.pem", "wrong-hunter2")),
@@ -282,21 +285,70 @@ def check_startup_errors(report, work):
         report(f"startup error without secrets: {reason}", status > 0 and reason in log and not any(secret in log for secret in secrets), log[-500:])
 
 
+def start_with_jwks(work, endpoint, truststore, log=subprocess.DEVNULL):
+    """Starts a broker that fetches its JWKS by HTTPS from a listening socket. Returns the process."""
+    endpoint.settimeout(60)
+    options = f'ssl.truststore.location="{work / truststore}" ssl.truststore.password="{STORE_PASSWORD}"'
+    settings = [
+        f"listeners=SASL_PLAINTEXT://127.0.0.1:{brokers.free_port()}", "sasl.enabled.mechanisms=OAUTHBEARER",
+        f"sasl.oauthbearer.jwks.endpoint.url=https://127.0.0.1:{endpoint.getsockname()[1]}/",
+    ]  # fmt: skip
+    module = "org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule"
+    (work / "jwks.properties").write_text(f"listener.name.sasl_plaintext.oauthbearer.sasl.jaas.config={module} required {options};")
+    flags = ["--config", f"{work}/jwks.properties", *(word for one in settings for word in ("--set", one))]
+    return brokers.start_ours(work, flags, log=log)[0]
+
+
+def check_jwks_redirect(report, work):
+    """Whoever could answer a redirect to plain HTTP could supply the signing keys."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(work / "of-x.pem")
+    with socket.create_server(("127.0.0.1", 0)) as endpoint, socket.create_server(("127.0.0.1", 0)) as plain:
+        process = start_with_jwks(work, endpoint, "x.jks", subprocess.PIPE)
+        try:
+            with context.wrap_socket(endpoint.accept()[0], server_side=True) as peer:
+                peer.recv(4096)
+                location = f"http://127.0.0.1:{plain.getsockname()[1]}/"
+                peer.sendall(f"HTTP/1.1 302 Found\r\nLocation: {location}\r\nContent-Length: 0\r\n\r\n".encode())
+                error = next((line for line in process.stderr if b"JWKS" in line), b"")
+            is_followed = select.select([plain], [], [], 0)[0]
+        finally:
+            process.kill()
+            process.communicate()
+    report("JWKS endpoint: a redirect from HTTPS to HTTP is not followed", bool(error) and not is_followed, str(error))
+
+
+def check_sasl_ignores_mapping(report, work):
+    """As in Kafka, the certificate on a SASL_SSL listener must be trusted, but need not match a mapping rule."""
+    address = f"127.0.0.1:{brokers.free_port()}"
+    config = lines(work, mutual("y.crt", rules="RULE:OU=(.*)/$1/"), "listener.name.sasl_ssl.")
+    (work / "sasl.properties").write_text("\n".join(config))
+    process, _ = brokers.start_ours(work, ["--config", f"{work}/sasl.properties", "--set", f"listeners=SASL_SSL://{address}"])
+    try:
+        brokers.wait_port(process, address)
+        for client, expected in [("of-y", 0), ("of-x", REJECTED)]:
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            context.check_hostname = False
+            context.load_verify_locations(work / "brokers.crt")
+            context.load_cert_chain(work / f"{client}.pem")
+            try:
+                with Connection(address, context) as connection:
+                    found = connection.handshake("PLAIN")
+            except (ssl.SSLError, ConnectionError):
+                found = REJECTED
+            report(f"SASL_SSL with the unmapped certificate {client}: {expected}", found == expected, str(found))
+    finally:
+        process.kill()
+        process.wait()
+
+
 def check_jwks_truststore(report, work):
     """The JWKS endpoint, whose certificate is from X, is verified against the truststore in the JAAS options."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(work / "of-x.pem")
     for file, is_trusted in [("x.jks", True), ("both.p12", False)]:
         with socket.create_server(("127.0.0.1", 0)) as endpoint:
-            endpoint.settimeout(60)
-            options = f'ssl.truststore.location="{work / file}" ssl.truststore.password="{STORE_PASSWORD}"'
-            settings = [
-                f"listeners=SASL_PLAINTEXT://127.0.0.1:{brokers.free_port()}", "sasl.enabled.mechanisms=OAUTHBEARER",
-                f"sasl.oauthbearer.jwks.endpoint.url=https://127.0.0.1:{endpoint.getsockname()[1]}/",
-            ]  # fmt: skip
-            module = "org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule"
-            (work / "jwks.properties").write_text(f"listener.name.sasl_plaintext.oauthbearer.sasl.jaas.config={module} required {options};")
-            process, _ = brokers.start_ours(work, ["--config", f"{work}/jwks.properties", *(word for one in settings for word in ("--set", one))])
+            process = start_with_jwks(work, endpoint, file)
             try:
                 with context.wrap_socket(endpoint.accept()[0], server_side=True) as peer:
                     is_fetched = peer.recv(3) == b"GET"
@@ -329,4 +381,6 @@ def run(report):
                 process.kill()
                 process.wait()
         check_jwks_truststore(report, work)
+        check_jwks_redirect(report, work)
+        check_sasl_ignores_mapping(report, work)
         check_startup_errors(report, work)
