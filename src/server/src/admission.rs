@@ -3,8 +3,9 @@
 //! | taken | from | until |
 //! |---|---|---|
 //! | its frame's bytes | [`RequestMemory`] | the answer is encoded, or a coordinator has taken the request over |
-//! | the turn to make a large answer | [`LargeReplies`](crate::large_replies::LargeReplies) | the answer's bytes are held |
+//! | a permit, if it is large and its client lags | [`LargeReplies`](crate::large_replies::LargeReplies) | the response is encoded |
 //! | working memory, if it is large | [`RequestMemory`] | the response is encoded; for Produce and Fetch, sent |
+//! | the turn to make a large answer | [`LargeReplies`](crate::large_replies::LargeReplies) | the answer's bytes are held |
 //! | its answer's bytes | [`ReplyMemory`](tailwater_broker::fetch::ReplyMemory) | the socket has taken them |
 //!
 //! Invariant: they are taken in this order, and a request that holds one waits for none above it. So a request that
@@ -23,8 +24,9 @@ use crate::request_memory::{Charge, RequestMemory};
 #[derive(Debug, Default)]
 pub(crate) struct Admission {
     frame: Option<Charge>,
-    turn: Option<Permit>,
+    lagging_permit: Option<Permit>,
     working: Option<Charge>,
+    turn: Option<Permit>,
     answer: Option<HeldReply>,
 }
 
@@ -58,6 +60,11 @@ impl Admission {
         (self.frame, self.working) = (None, None);
     }
 
+    /// Records the permit for a large request of a client that lags.
+    pub(crate) fn take_lagging_permit(&mut self, permit: Permit) {
+        self.lagging_permit = Some(permit);
+    }
+
     /// Records the working memory that was reserved for a large request.
     pub(crate) fn take_working(&mut self, working: Charge) {
         self.working = Some(working);
@@ -68,20 +75,10 @@ impl Admission {
         self.working = None;
     }
 
-    /// Returns whether it is this request's turn to build a large response.
-    pub(crate) fn has_turn(&self) -> bool {
-        self.turn.is_some()
-    }
-
-    /// Releases the turn and the working memory, so that the request can wait in another queue.
-    pub(crate) fn release_turn(&mut self) {
-        (self.turn, self.working) = (None, None);
-    }
-
     /// The request's turn has come to make a large answer.
     pub(crate) fn take_turn(&mut self, turn: Permit) {
         assert!(
-            self.turn.is_none() && self.working.is_none() && self.answer.is_none(),
+            self.turn.is_none() && self.answer.is_none(),
             "taken in order"
         );
         self.turn = Some(turn);
@@ -89,7 +86,8 @@ impl Admission {
 
     /// Releases the frame and the turn once the response is encoded, and keeps the response's memory instead.
     pub(crate) fn answered(&mut self, answer: Option<HeldReply>) {
-        (self.frame, self.turn, self.answer) = (None, None, answer);
+        (self.frame, self.lagging_permit, self.turn) = (None, None, None);
+        self.answer = answer;
     }
 
     /// What the answer holds.

@@ -32,6 +32,8 @@ use crate::router::{RequestContext, encoded};
 pub(crate) struct LargeReplies {
     from_image: Queue,
     others: Queue,
+    /// One permit, so that clients that lag cannot fill the queue for working memory.
+    lagging_requests: Semaphore,
     memory: ReplyMemory,
     /// The size of a [`ResponseBudget`], in bytes.
     build_bytes_max: usize,
@@ -59,6 +61,7 @@ impl LargeReplies {
         Self {
             from_image: Queue::new(),
             others: Queue::new(),
+            lagging_requests: Semaphore::new(1),
             memory,
             build_bytes_max: usize::try_from(build_bytes).unwrap_or(usize::MAX),
             bytes_last: Cell::new(REPLY_UNCHARGED_BYTES as u64),
@@ -66,10 +69,22 @@ impl LargeReplies {
         }
     }
 
-    /// Waits for the request's turn to build a response of this class, unless it needs none or already has it.
+    /// Waits until no other large request of a lagging client holds working memory while it waits for reply memory.
+    pub(crate) async fn admit_lagging(&self, context: &RequestContext) {
+        if let Answer::FromMembers | Answer::Charged = Api::of(context.header.api).answer {
+            return;
+        }
+        let _queued = self.memory.queue(self.bytes_last.get(), true);
+        let permit = self.lagging_requests.acquire(1).await;
+        context.admission.borrow_mut().take_lagging_permit(permit);
+    }
+
+    /// Waits for the request's turn to build a response of this class, unless it needs none.
+    ///
+    /// Small requests of all users wait for the turn, so its holder must not wait for anything that a client controls.
     pub(crate) async fn turn(&self, context: &RequestContext, class: Answer, lags: bool) {
+        context.lags.set(lags);
         let queue = match class {
-            _ if context.admission.borrow().has_turn() => return,
             Answer::FromImage => &self.from_image,
             Answer::FromOthers | Answer::Budgeted => &self.others,
             Answer::Small | Answer::FromMembers | Answer::Charged => return,
@@ -78,7 +93,6 @@ impl LargeReplies {
         let _queued = self.memory.queue(self.bytes_last.get(), lags);
         let turn = queue.acquire(1).await;
         context.admission.borrow_mut().take_turn(turn);
-        context.lags.set(lags);
     }
 
     /// Creates the budget for the response to a request that has its turn.

@@ -102,7 +102,7 @@ impl ActivePattern<'_> {
     /// # Errors
     /// As [`Matcher::poll_match`].
     pub(crate) async fn filter<T>(
-        mut self,
+        &mut self,
         items: impl IntoIterator<Item = T>,
         name_of: impl Fn(&T) -> &str,
         is_visible: impl Fn(&str) -> bool,
@@ -184,7 +184,7 @@ mod tests {
     fn filter_yields_while_it_skips_hidden_names() {
         simulate(async {
             let queue = PatternQueue::new();
-            let pattern = queue
+            let mut pattern = queue
                 .compile(&Principal::user("alice").unwrap(), ".*")
                 .await
                 .unwrap();

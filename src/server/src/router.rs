@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 use bytes::{Buf, Bytes, BytesMut};
 use tailwater_broker::fetch::HeldReply;
 use tailwater_broker::produce::Produce;
-use tailwater_shards::{Counter, aside, count, now, yield_now};
+use tailwater_shards::{Counter, aside, count, now};
 use tailwater_wire::messages::SaslAuthenticateRequest;
 use tailwater_wire::{
     Encoded, Request, RequestFrame, RequestHeader, Response, WireError, encode_response, skim,
@@ -21,7 +21,7 @@ use crate::apis::{Answer, Api, dispatch};
 use crate::connection::{
     Begins, Control, Ending, Exchange, Frame, OrderedStage, Reply, Service, Transport,
 };
-use crate::handlers::{self, metadata, sasl_authenticate};
+use crate::handlers::{self, list_transactions, metadata, sasl_authenticate};
 use crate::limits::{INLINE_DECODE_BYTES_MAX, LOGIN_MAX};
 use crate::security::{Access, Login, Recorder, Usage};
 use crate::shard::Shard;
@@ -310,49 +310,38 @@ impl Router {
         self.finish_ordering(exchange).await
     }
 
-    /// Waits for the request's turn and its working memory, then decodes it. While it waits, it holds only its frame.
+    /// Waits for the request's working memory, then decodes it. While it waits, it holds nothing that a small
+    /// request needs.
     async fn decode_large(
         &self,
         context: &RequestContext,
         body: UndecodedBody,
     ) -> Result<Request, WireError> {
         let (shard, header) = (&self.shard, context.header);
-        let mut class = match Api::of(header.api).answer {
-            // The response is as large as the request.
-            Answer::Small => Answer::FromOthers,
-            class => class,
-        };
-        loop {
-            shard
-                .large_replies
-                .turn(context, class, self.transport.lags())
-                .await;
-            let holding = &self.session.control.holding;
-            let working = shard
-                .request_memory
-                .charge_working(body.working_bytes, holding)
-                .await;
-            context.admission.borrow_mut().take_working(working);
-            let bytes = body.bytes.clone();
-            let request = match body.working_bytes > INLINE_DECODE_BYTES_MAX {
-                true => aside(move || Request::decode(&header, bytes)).await?,
-                false => Request::decode(&header, bytes)?,
-            };
-            if class != Answer::FromImage || self.response_class(context, &request) == class {
-                return Ok(request);
-            }
-            // It will wait for the disk, which must not delay the other responses from the image.
-            class = Answer::FromOthers;
-            context.admission.borrow_mut().release_turn();
-            yield_now().await;
+        if self.transport.lags() {
+            shard.large_replies.admit_lagging(context).await;
+        }
+        let holding = &self.session.control.holding;
+        let working = shard
+            .request_memory
+            .charge_working(body.working_bytes, holding)
+            .await;
+        context.admission.borrow_mut().take_working(working);
+        match body.working_bytes > INLINE_DECODE_BYTES_MAX {
+            true => aside(move || Request::decode(&header, body.bytes)).await,
+            false => Request::decode(&header, body.bytes),
         }
     }
 
-    /// Returns how large the response to `request` may be.
+    /// Returns the class of the turn that `request` needs before its handler runs.
     fn response_class(&self, context: &RequestContext, request: &Request) -> Answer {
         match request {
             Request::Metadata(request) if metadata::creates(&self.shard, request) => {
                 Answer::FromOthers
+            }
+            // Matching may take seconds, so the handler takes the turn afterwards.
+            Request::ListTransactions(request) if list_transactions::pattern(request).is_some() => {
+                Answer::Small
             }
             _ => Api::of(context.header.api).answer,
         }

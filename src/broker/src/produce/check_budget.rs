@@ -3,6 +3,8 @@
 //! A few kilobytes can decompress to 128 MiB, and a request can hold thousands of batches. Validation therefore
 //! runs in slices with a yield in between, and a batch that exceeds a whole slice goes to a worker thread.
 
+use std::time::Duration;
+
 use tailwater_record::{BatchHeader, Codec, Limits};
 
 use super::ProduceRefusal;
@@ -21,6 +23,9 @@ const EXPECTED_RATIO: usize = 16;
 /// recompressed, and error messages.
 const GROWTH_BYTES_MAX: usize = 16 << 20;
 
+/// How long one request may go on validating. It holds working memory that other large requests wait for.
+const ELAPSED_MAX: Duration = Duration::from_secs(5);
+
 /// The share of a slice that one attempt to validate a batch may use.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Attempt {
@@ -35,6 +40,7 @@ pub(super) enum Attempt {
 pub(super) struct CheckBudget {
     left_bytes: usize,
     grown_bytes: usize,
+    is_overdue: bool,
 }
 
 impl Default for CheckBudget {
@@ -42,13 +48,15 @@ impl Default for CheckBudget {
         Self {
             left_bytes: SLICE_BYTES,
             grown_bytes: 0,
+            is_overdue: false,
         }
     }
 }
 
 impl CheckBudget {
-    /// Starts a new slice. The caller has just yielded.
-    pub(super) fn next_slice(&mut self) {
+    /// Starts a new slice, `elapsed` after the first one ended. The caller has just yielded.
+    pub(super) fn next_slice(&mut self, elapsed: Duration) {
+        self.is_overdue = elapsed > ELAPSED_MAX;
         self.left_bytes = SLICE_BYTES;
     }
 
@@ -81,10 +89,10 @@ impl CheckBudget {
         })
     }
 
-    /// Returns whether the request's results have used up their memory. Its remaining batches are then rejected
+    /// Returns whether the request has used up its memory or its time. Its remaining batches are then rejected
     /// with a retriable error, unchecked.
-    pub(super) fn is_out_of_memory(&self) -> bool {
-        self.grown_bytes > GROWTH_BYTES_MAX
+    pub(super) fn is_exhausted(&self) -> bool {
+        self.is_overdue || self.grown_bytes > GROWTH_BYTES_MAX
     }
 
     /// Records that a batch of `before_bytes` has `after_bytes` after validation.
@@ -107,5 +115,19 @@ fn recompression_weight(codec: Codec, wanted: Compression) -> usize {
         (Compression::Zstd(10..), _) => 256,
         (Compression::Gzip(_) | Compression::Zstd(4..), _) => 16,
         _ => 1,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn budget_is_exhausted_after_the_time_limit() {
+        let mut budget = CheckBudget::default();
+        budget.next_slice(ELAPSED_MAX);
+        assert!(!budget.is_exhausted());
+        budget.next_slice(ELAPSED_MAX + Duration::from_millis(1));
+        assert!(budget.is_exhausted());
     }
 }

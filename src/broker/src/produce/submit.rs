@@ -201,13 +201,14 @@ impl Produce {
 
     /// Validates the deferred batches in order, yielding between slices.
     async fn check_deferred(&mut self) {
+        let started = now();
         'batches: for batch in std::mem::take(&mut self.deferred) {
             if self.try_check(&batch, Attempt::Usual) {
                 continue;
             }
             for attempt in [Attempt::Usual, Attempt::WholeSlice] {
                 yield_now().await;
-                self.budget.next_slice();
+                self.budget.next_slice(now() - started);
                 if self.try_check(&batch, attempt) {
                     continue 'batches;
                 }
@@ -305,7 +306,7 @@ impl Produce {
         if !self.reach.covers_partition(broker, tp) {
             return Err(BrokerError::NotLeaderOrFollower.into());
         }
-        if self.budget.is_out_of_memory() {
+        if self.budget.is_exhausted() {
             return Err(BrokerError::RequestTimedOut.into());
         }
         Ok(topic)

@@ -10,10 +10,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tailwater_coordinator::{Record, Topics};
+use tailwater_coordinator::{Reader, Record, Topics};
 use uuid::Uuid;
 
-use super::embedded::{EmbeddedAssignment, NamedPartitions, Subscription};
+use super::embedded::{self, ElementBudget, EmbeddedAssignment, NamedPartitions, Subscription};
 use super::group::{ConsumerGroup, after};
 use super::heartbeat::{Aftermath, Context, Found, sorted};
 use super::member::{Member, MemberState, named};
@@ -45,7 +45,8 @@ impl ConsumerGroup {
             return Err((GroupError::MemberIdRequired, id));
         }
         let (_, metadata) = &request.protocols[0];
-        let subscription = Subscription::decode(metadata).map_err(|_| {
+        let budget = &mut ElementBudget::for_member();
+        let subscription = Subscription::decode(metadata, budget).map_err(|_| {
             (
                 GroupError::InconsistentGroupProtocol,
                 request.member.clone(),
@@ -342,8 +343,8 @@ pub(super) fn embedded_assignment(member: &Member, topics: &dyn Topics) -> Bytes
 /// The version that a member's subscription has: 0 if it cannot be read.
 fn version_of(member: &Member) -> i16 {
     let metadata = classic_of(member).protocols.first();
-    let subscription = metadata.and_then(|(_, bytes)| Subscription::decode(bytes).ok());
-    subscription.map_or(0, |subscription| subscription.version)
+    let version = metadata.and_then(|(_, bytes)| embedded::version(&mut Reader::new(bytes)).ok());
+    version.unwrap_or(0)
 }
 
 /// Partitions by their topics' ids, where the topics exist.

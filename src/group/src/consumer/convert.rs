@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tailwater_coordinator::Record;
 
 use super::classic::embedded_assignment;
-use super::embedded::{EmbeddedAssignment, Subscription};
+use super::embedded::{ElementBudget, EmbeddedAssignment, Subscription};
 use super::group::ConsumerGroup;
 use super::heartbeat::Context;
 use super::heartbeat::sorted;
@@ -66,9 +66,9 @@ impl ConsumerGroup {
         let mut group = ConsumerGroup::new(state.group.clone());
         group.epoch = state.generation;
         group.target_epoch = state.generation;
-        let mut given = BTreeSet::new();
+        let (mut given, mut budget) = (BTreeSet::new(), ElementBudget::for_group());
         for classic in &state.members {
-            let member = crossing(context, state, classic, &mut given)?;
+            let member = crossing(context, state, classic, &mut given, &mut budget)?;
             let target: Partitions = member
                 .assigned
                 .iter()
@@ -144,6 +144,7 @@ fn crossing(
     state: &ClassicState,
     classic: &ClassicStateMember,
     given: &mut BTreeSet<(uuid::Uuid, i32)>,
+    budget: &mut ElementBudget,
 ) -> Result<Member, GroupError> {
     let malformed = |_| refused(&state.group, "the embedded consumer protocol is malformed");
     let mut protocols = classic.protocols.iter();
@@ -152,8 +153,8 @@ fn crossing(
         .or_else(|| classic.protocols.first())
         .map(|(_, metadata)| metadata.clone())
         .unwrap_or_default();
-    let subscription = Subscription::decode(&metadata).map_err(malformed)?;
-    let assignment = EmbeddedAssignment::decode(&classic.assignment).map_err(malformed)?;
+    let subscription = Subscription::decode(&metadata, budget).map_err(malformed)?;
+    let assignment = EmbeddedAssignment::decode(&classic.assignment, budget).map_err(malformed)?;
     if assignment.has_user_data {
         let why = "an unsupported custom assignor is in use. Please refer to the documentation or switch to a default assignor before re-attempting the upgrade";
         return Err(refused(&state.group, why));

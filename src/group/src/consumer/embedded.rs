@@ -15,22 +15,60 @@ pub(super) type NamedPartitions = Vec<(Arc<str>, Vec<i32>)>;
 /// What a consumer wants, and what it has.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Subscription {
-    pub(super) version: i16,
     pub(super) topics: Vec<Arc<str>>,
     pub(super) owned: NamedPartitions,
     pub(super) rack: Option<Arc<str>>,
 }
 
-fn named_partitions(reader: &mut Reader<'_>) -> Result<NamedPartitions, RecordError> {
+/// The elements that may still be decoded. A request's element limit does not see inside these byte strings, where
+/// a name of two bytes costs an allocation.
+#[derive(Debug)]
+pub(super) struct ElementBudget {
+    names: usize,
+    partitions: usize,
+}
+
+impl ElementBudget {
+    /// Creates the budget for one member's subscription.
+    pub(super) fn for_member() -> Self {
+        Self {
+            names: 100_000,
+            partitions: 200_000,
+        }
+    }
+
+    /// Creates the budget for the subscriptions and assignments of all members of a group that is upgraded.
+    pub(super) fn for_group() -> Self {
+        Self {
+            names: 250_000,
+            partitions: 400_000,
+        }
+    }
+}
+
+/// Reads an array's length and subtracts it from `left`.
+fn charged_count(reader: &mut Reader<'_>, left: &mut usize) -> Result<usize, RecordError> {
     let count = reader.count()?;
+    *left = left.checked_sub(count).ok_or(RecordError::Malformed {
+        what: "too many topics or partitions",
+    })?;
+    Ok(count)
+}
+
+fn named_partitions(
+    reader: &mut Reader<'_>,
+    budget: &mut ElementBudget,
+) -> Result<NamedPartitions, RecordError> {
+    let count = charged_count(reader, &mut budget.names)?;
     reader.elements(count, |reader| {
         let topic = reader.string()?;
-        let count = reader.count()?;
+        let count = charged_count(reader, &mut budget.partitions)?;
         Ok((topic, reader.elements(count, Reader::i32)?))
     })
 }
 
-fn version(reader: &mut Reader<'_>) -> Result<i16, RecordError> {
+/// Reads the version that a subscription or an assignment begins with.
+pub(super) fn version(reader: &mut Reader<'_>) -> Result<i16, RecordError> {
     match reader.i16()? {
         negative if negative < 0 => Err(RecordError::Malformed {
             what: "an embedded version",
@@ -48,16 +86,19 @@ fn nullable_bytes(reader: &mut Reader<'_>) -> Result<usize, RecordError> {
 }
 
 impl Subscription {
-    pub(super) fn decode(bytes: &[u8]) -> Result<Subscription, RecordError> {
+    pub(super) fn decode(
+        bytes: &[u8],
+        budget: &mut ElementBudget,
+    ) -> Result<Subscription, RecordError> {
         let mut reader = Reader::new(bytes);
         let version = version(&mut reader)?;
-        let count = reader.count()?;
+        let count = charged_count(&mut reader, &mut budget.names)?;
         let topics = reader.elements(count, Reader::string)?;
         nullable_bytes(&mut reader)?;
         let mut owned = Vec::new();
         let mut rack = None;
         if version >= 1 {
-            owned = named_partitions(&mut reader)?;
+            owned = named_partitions(&mut reader, budget)?;
         }
         if version >= 2 {
             reader.i32()?;
@@ -66,7 +107,6 @@ impl Subscription {
             rack = reader.nullable_string()?;
         }
         Ok(Subscription {
-            version,
             topics,
             owned,
             rack,
@@ -84,7 +124,10 @@ pub(super) struct EmbeddedAssignment {
 
 impl EmbeddedAssignment {
     /// Reads an assignment; no bytes at all are an empty one.
-    pub(super) fn decode(bytes: &[u8]) -> Result<EmbeddedAssignment, RecordError> {
+    pub(super) fn decode(
+        bytes: &[u8],
+        budget: &mut ElementBudget,
+    ) -> Result<EmbeddedAssignment, RecordError> {
         if bytes.is_empty() {
             return Ok(EmbeddedAssignment {
                 partitions: Vec::new(),
@@ -93,7 +136,7 @@ impl EmbeddedAssignment {
         }
         let mut reader = Reader::new(bytes);
         version(&mut reader)?;
-        let partitions = named_partitions(&mut reader)?;
+        let partitions = named_partitions(&mut reader, budget)?;
         let has_user_data = nullable_bytes(&mut reader)? > 0;
         Ok(EmbeddedAssignment {
             partitions,
@@ -141,21 +184,45 @@ impl Subscription {
 mod tests {
     use super::*;
 
+    fn decode_subscription(bytes: &[u8]) -> Result<Subscription, RecordError> {
+        Subscription::decode(bytes, &mut ElementBudget::for_member())
+    }
+
+    fn decode_assignment(bytes: &[u8]) -> Result<EmbeddedAssignment, RecordError> {
+        EmbeddedAssignment::decode(bytes, &mut ElementBudget::for_member())
+    }
+
+    #[test]
+    fn rejects_more_elements_than_the_budget_allows() {
+        let names = |count| Subscription::encode(&vec![Arc::from(""); count], &Vec::new());
+        assert!(decode_subscription(&names(100_000)).is_ok());
+        assert!(decode_subscription(&names(100_001)).is_err());
+        let topics = vec![(Arc::from(""), Vec::new()); 100_001];
+        let partitions = vec![(Arc::from("t"), vec![0; 100_001]); 2];
+        for owned in [topics, partitions] {
+            assert!(decode_subscription(&Subscription::encode(&[], &owned)).is_err());
+            assert!(decode_assignment(&EmbeddedAssignment::encode(0, &owned)).is_err());
+        }
+        let (member, mut shared) = (names(100_000), ElementBudget::for_group());
+        let fits = [(); 3].map(|()| Subscription::decode(&member, &mut shared).is_ok());
+        assert_eq!(fits, [true, true, false]);
+    }
+
     #[test]
     fn an_assignment_is_read_as_it_was_written() {
         let partitions: NamedPartitions =
             vec![(Arc::from("a"), vec![0, 7]), (Arc::from("b"), vec![])];
         for version in 0..=3 {
             let bytes = EmbeddedAssignment::encode(version, &partitions);
-            let read = EmbeddedAssignment::decode(&bytes).unwrap();
+            let read = decode_assignment(&bytes).unwrap();
             assert_eq!(read.partitions, partitions);
             assert!(!read.has_user_data);
             for end in 1..bytes.len() {
-                assert!(EmbeddedAssignment::decode(&bytes[..end]).is_err());
+                assert!(decode_assignment(&bytes[..end]).is_err());
             }
         }
         let with_data = b"\0\0\0\0\0\0\0\0\0\x01x";
-        assert!(EmbeddedAssignment::decode(with_data).unwrap().has_user_data);
+        assert!(decode_assignment(with_data).unwrap().has_user_data);
     }
 
     #[test]
@@ -163,20 +230,18 @@ mod tests {
         let topics: Vec<Arc<str>> = vec![Arc::from("a")];
         let owned: NamedPartitions = vec![(Arc::from("a"), vec![3])];
         let one = Subscription::encode(&topics, &owned);
-        let read = Subscription::decode(&one).unwrap();
-        assert_eq!(
-            (read.version, &read.topics, &read.owned),
-            (1, &topics, &owned)
-        );
+        let read = decode_subscription(&one).unwrap();
+        assert_eq!((&read.topics, &read.owned), (&topics, &owned));
         let mut three = one.to_vec();
         three[1] = 9;
         three.extend_from_slice(&[0, 0, 0, 4, 0, 1, b'r']);
-        let read = Subscription::decode(&three).unwrap();
-        assert_eq!((read.version, read.rack.as_deref()), (3, Some("r")));
+        let read = decode_subscription(&three).unwrap();
+        assert_eq!(read.rack.as_deref(), Some("r"));
+        assert_eq!(version(&mut Reader::new(&three)).unwrap(), 3);
         let mut zero = one.to_vec();
         zero[1] = 0;
-        assert!(Subscription::decode(&zero).unwrap().owned.is_empty());
-        assert!(Subscription::decode(&[0x80, 0, 0]).is_err());
-        assert!(Subscription::decode(&[0, 0, 0x7f, 0xff, 0xff, 0xff]).is_err());
+        assert!(decode_subscription(&zero).unwrap().owned.is_empty());
+        assert!(decode_subscription(&[0x80, 0, 0]).is_err());
+        assert!(decode_subscription(&[0, 0, 0x7f, 0xff, 0xff, 0xff]).is_err());
     }
 }

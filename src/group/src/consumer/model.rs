@@ -8,7 +8,7 @@ use std::time::Duration;
 use tailwater_coordinator::{Record, Topics};
 use uuid::Uuid;
 
-use super::embedded::{EmbeddedAssignment, Subscription};
+use super::embedded::{ElementBudget, EmbeddedAssignment, Subscription};
 use super::group::ConsumerGroup;
 use super::heartbeat::{Aftermath, Context, check_heartbeat};
 use super::tests::TestTopics;
@@ -109,7 +109,7 @@ struct World {
 }
 
 fn held(topics: &dyn Topics, bytes: &[u8]) -> Held {
-    let assignment = EmbeddedAssignment::decode(bytes).unwrap();
+    let assignment = EmbeddedAssignment::decode(bytes, &mut ElementBudget::for_member()).unwrap();
     let lists = assignment.partitions.into_iter();
     lists
         .flat_map(|(name, list)| {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use tailwater_coordinator::{Machine, ReplyTo, TopicInfo, Topics};
 use uuid::Uuid;
 
-use super::embedded::{EmbeddedAssignment, NamedPartitions, Subscription};
+use super::embedded::{ElementBudget, EmbeddedAssignment, NamedPartitions, Subscription};
 use crate::testing::{Rig, join, leave, simple_commit, sync, to_commit};
 use crate::{
     CommitOffsets, ConsumerDescription, ConsumerHeartbeat, ConsumerHeartbeatReply, FetchOffsets,
@@ -158,7 +158,7 @@ impl Rig {
 }
 
 fn partitions(bytes: &[u8]) -> Vec<i32> {
-    let assignment = EmbeddedAssignment::decode(bytes).unwrap();
+    let assignment = EmbeddedAssignment::decode(bytes, &mut ElementBudget::for_member()).unwrap();
     let lists = assignment.partitions.into_iter();
     lists.flat_map(|(_, list)| list).collect()
 }

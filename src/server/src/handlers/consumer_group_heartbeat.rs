@@ -65,7 +65,7 @@ async fn resolve_and_send(
     regex: Arc<str>,
 ) -> Result<ConsumerHeartbeatReply, GroupError> {
     let principal = context.session.access.principal();
-    let pattern = shard.patterns.compile(&principal, &regex).await?;
+    let mut pattern = shard.patterns.compile(&principal, &regex).await?;
     // Topics, ACLs and scope come from one metadata image, taken after waiting in the queue.
     let authorizer = context.authorizer(shard);
     let names = authorizer
@@ -79,6 +79,7 @@ async fn resolve_and_send(
         topics: pattern.filter(names, |name| name, sees).await?,
         metadata_version: authorizer.image().version(),
     });
+    drop(pattern);
     send(shard, heartbeat).await
 }
 

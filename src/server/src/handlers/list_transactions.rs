@@ -13,6 +13,7 @@ use tailwater_wire::messages::{
 use tailwater_wire::{Response, StrBytes};
 
 use super::common::text;
+use crate::apis::Answer;
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
@@ -27,13 +28,19 @@ pub(crate) async fn handle(
     Response::ListTransactions(listed(shard, context, request).await)
 }
 
+/// Returns the request's regular expression, unless it is absent or empty.
+pub(crate) fn pattern(request: &ListTransactionsRequest) -> Option<&str> {
+    let pattern = request.transactional_id_pattern.as_deref();
+    pattern.filter(|pattern| !pattern.is_empty())
+}
+
 async fn listed(
     shard: &Shard,
     context: &RequestContext,
     request: ListTransactionsRequest,
 ) -> ListTransactionsResponse {
     let response = ListTransactionsResponse::default();
-    let asked = request.state_filters;
+    let asked = &request.state_filters;
     let state = |name: &StrBytes| State::from_name(name);
     let mut states: Vec<State> = Vec::new();
     // Each state once: coordinators compare every transactional id with the list.
@@ -50,11 +57,9 @@ async fn listed(
     // Only states that nothing is in.
     let nothing = states.is_empty() && !asked.is_empty();
     let response = response.with_unknown_state_filters(unknown);
-    let pattern = request.transactional_id_pattern;
-    let pattern = pattern.filter(|pattern| !pattern.is_empty());
     let principal = context.session.access.principal();
-    let pattern = match pattern {
-        Some(pattern) => shard.patterns.compile(&principal, &pattern).await.map(Some),
+    let pattern = match pattern(&request) {
+        Some(pattern) => shard.patterns.compile(&principal, pattern).await.map(Some),
         None => Ok(None),
     };
     let pattern = match pattern {
@@ -74,8 +79,13 @@ async fn listed(
     let sees = |id: &str| authorizer.sees(Operation::Describe, ResourceType::TransactionalId, id);
     let found = match pattern {
         _ if nothing => Vec::new(),
-        Some(pattern) => match pattern.filter(found, |listed| &listed.id, sees).await {
-            Ok(matched) => matched,
+        Some(mut pattern) => match pattern.filter(found, |listed| &listed.id, sees).await {
+            Ok(matched) => {
+                // Until the request has its turn, the pattern's permit limits how many such lists exist.
+                let (replies, lags) = (&shard.large_replies, context.lags.get());
+                replies.turn(context, Answer::FromOthers, lags).await;
+                matched
+            }
             Err(error) => return response.with_error_code(error.code()),
         },
         None => {

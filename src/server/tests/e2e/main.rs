@@ -13,6 +13,7 @@ mod limits;
 mod own_client;
 mod produce_and_fetch;
 mod regex_subscriptions;
+mod request_fairness;
 mod requests;
 mod resource_limits;
 mod security;
