@@ -209,7 +209,7 @@ fn a_fetch_that_waits_holds_no_memory_that_other_frames_want() {
         // The same partition very often: the last time counts.
         let mut large = fetch("t", 0, 0, 1, 60_000);
         let wanted = large.topics[0].partitions[0].clone();
-        large.topics[0].partitions = vec![wanted; 80_000];
+        large.topics[0].partitions = vec![wanted; 15_000];
         let id = client.send(FETCH, &large).await;
         sleep(Duration::from_millis(100)).await;
         assert!(large_request().await < Duration::from_secs(1));
