@@ -158,10 +158,8 @@ fn serve(
         .as_ref()
         .map(|admin| format!("{scheme}://{}", admin.addr()));
     let block = start_block::start_block(&running, admin_at, &without_effect);
-    print!(
-        "{block}{}",
-        secure.map_or_else(String::new, |secure| secure.next())
-    );
+    print_banner(&block);
+    print_banner(&secure.map_or_else(String::new, |secure| secure.next()));
     #[cfg(feature = "tools")]
     if playground.is_some() {
         playground::Playground::begin(running.addr()).map_err(sentence)?;
@@ -176,6 +174,11 @@ fn serve(
 fn start_admin(address: SocketAddr, guard: Guard) -> Result<Admin, String> {
     Admin::start(address, version::version(), guard)
         .map_err(|error| format!("operators cannot be answered on {address}: {error}"))
+}
+
+/// Prints startup text. Unlike `print!`, it does not panic if standard output is closed: the broker must keep running.
+fn print_banner(text: &str) {
+    let _closed = std::io::Write::write_all(&mut std::io::stdout(), text.as_bytes());
 }
 
 fn sentence(error: impl std::fmt::Display) -> String {

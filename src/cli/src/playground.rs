@@ -64,7 +64,7 @@ impl Playground {
         std::thread::Builder::new()
             .name("orders".to_owned())
             .spawn(orders)?;
-        print!("{NEXT}");
+        crate::print_banner(NEXT);
         Ok(())
     }
 }

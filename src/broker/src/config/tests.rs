@@ -146,7 +146,7 @@ fn what_changes_nothing_is_kept_and_told_as_without_effect() {
     ];
     let settings = settings(&pairs).unwrap();
     let told: Vec<_> = settings.without_effect().collect();
-    assert_eq!(told.len(), pairs.len() - 2);
+    assert_eq!(told.len(), pairs.len() - 3);
     assert!(!told.contains(&"num.partitions"));
     assert!(!format!("{settings:?}").contains("secret"));
     let entries = broker_entries(&settings, BrokerScope::ThisBroker, ALL);

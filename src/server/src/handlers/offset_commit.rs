@@ -48,13 +48,14 @@ pub(crate) async fn handle(
     let mut offsets = OffsetsToCommit::default();
     let mut work = YieldBudget::default();
     for topic in &request.topics {
-        work.spend(1 + topic.partitions.len()).await;
+        work.spend(1).await;
         let name = name_of(&image, version, topic);
         let name = name.and_then(|name| match authorizer.may_topic(Operation::Read, &name) {
             true => Ok(name),
             false => Err(GroupError::TopicDenied),
         });
         for partition in &topic.partitions {
+            work.spend(1).await;
             offsets.add(&image, &name, |topic| offset(topic, partition));
         }
     }
