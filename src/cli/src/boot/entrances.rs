@@ -14,7 +14,6 @@ use tailwater_server::{Advertised, ListenerConfig, Mechanism, OAuth, Protocol, S
 use super::listeners::{Listener, Listeners, items};
 use super::required;
 use crate::settings::jaas;
-use crate::settings::secrets::unfold_pem;
 use crate::settings::{Settings, SettingsError, advertised, listened, number, words};
 
 const SCRAM: &str = "SCRAM-SHA-256,SCRAM-SHA-512";
@@ -242,8 +241,8 @@ fn tls(own: &Own<'_>, logs_in: bool) -> Result<ServerTls, SettingsError> {
         (None, _, Some(chain)) => (chain.clone(), flag("tls-key").unwrap_or(chain)),
         (Some(chain), Some(key), None) => (chain, key),
         _ => {
-            let why = "encrypts, and needs a certificate and its key: files in PEM, by tls-cert and tls-key or \
-                       by ssl.keystore.location";
+            let why = "uses TLS and needs a certificate and its key: set ssl.keystore.location, or \
+                       ssl.keystore.certificate.chain and ssl.keystore.key, or tls-cert and tls-key";
             return Err(own.refuse("tls-cert", why.to_owned()));
         }
     };
@@ -301,8 +300,8 @@ fn client_auth(
 /// Returns the truststore for the JWKS endpoint, which Kafka takes from the options of the login module.
 fn jwks_truststore(own: &Own<'_>) -> Result<Option<Keystore>, SettingsError> {
     let mut options = oauth_jaas_options(own)?;
-    if let Some(pem) = options.get("ssl.truststore.certificates") {
-        return Ok(Some(Keystore::Text(Secret(unfold_pem(pem)))));
+    if let Some(pem) = options.remove("ssl.truststore.certificates") {
+        return Ok(Some(Keystore::Text(Secret(pem))));
     }
     let password = options.remove("ssl.truststore.password").map(Secret);
     let path = options.remove("ssl.truststore.location");
@@ -355,8 +354,8 @@ fn oauth(own: &Own<'_>) -> Result<OAuth, SettingsError> {
     let allow_unsigned = handler.ends_with(".OAuthBearerUnsecuredValidatorCallbackHandler");
     let keys_url = own.of_mechanism("OAUTHBEARER", KEYS_URL).map(str::to_owned);
     if keys_url.is_none() && !allow_unsigned {
-        let why = "takes tokens of an identity provider (OAUTHBEARER), and needs to know its public keys: an \
-                   https:// or a file:// address of a JWKS";
+        let why = "enables OAUTHBEARER and needs the https:// or file:// URL of the identity provider's \
+                   JWKS";
         return Err(own.refuse(KEYS_URL, why.to_owned()));
     }
     let text = |key: &str| own.of_mechanism("OAUTHBEARER", &format!("sasl.oauthbearer.{key}"));
@@ -381,6 +380,18 @@ fn oauth(own: &Own<'_>) -> Result<OAuth, SettingsError> {
     if allow_unsigned {
         super::unsecured_validator::configure(&mut expected, &oauth_jaas_options(own)?)
             .map_err(|why| own.refuse("oauthbearer.sasl.jaas.config", why))?;
+    } else if expected.audience.is_empty() {
+        let reason = "is not set, so every token with an `aud` claim is rejected";
+        own.settings
+            .warn("sasl.oauthbearer.expected.audience", reason);
+    }
+    if keys_url
+        .as_ref()
+        .is_some_and(|url| url.starts_with("http://"))
+    {
+        let reason =
+            "uses http://, so an attacker on the network can substitute keys; use https://";
+        own.settings.warn(KEYS_URL, reason);
     }
     Ok(OAuth {
         expected,
