@@ -1,13 +1,13 @@
-// The console: each screen is a function that asks the broker and draws. What comes from it is text, never
-// markup. No library, no build.
+// The web console. Each screen is a function that queries the admin API and renders the result. Data from the broker
+// is always inserted as text, never as markup. There are no dependencies and no build step.
 "use strict";
 
 const REFRESH_MS = 2000;
-const STAGES = ["read", "order", "check", "mesh", "append", "queue", "write", "sync", "wake", "handle", "reply"];
+const STAGES = ["read", "request_queue", "validate", "cross_shard", "append", "wal_queue", "wal_write", "wal_fsync", "wakeup", "handle", "response_send"];
 
 const byId = (id) => document.getElementById(id);
 
-// An element with attributes and children, which are elements or text.
+// Creates an element. Each child is an element or text.
 function make(name, attributes = {}, ...children) {
   const svg = ["svg", "rect", "text", "line"].includes(name);
   const element = svg ? document.createElementNS("http://www.w3.org/2000/svg", name) : document.createElement(name);
@@ -19,10 +19,10 @@ function make(name, attributes = {}, ...children) {
   return element;
 }
 
-async function ask(path) {
-  const answer = await fetch(path);
-  if (!answer.ok) throw new Error((await answer.text()).trim() || answer.statusText);
-  return answer.json();
+async function getJson(path) {
+  const response = await fetch(path);
+  if (!response.ok) throw new Error((await response.text()).trim() || response.statusText);
+  return response.json();
 }
 
 function duration(ns) {
@@ -32,7 +32,7 @@ function duration(ns) {
   return ns + " ns";
 }
 
-// Rows are arrays; a number stands to the right.
+// Renders a table whose rows are arrays. Numeric columns are right-aligned.
 function table(columns, rows) {
   const cell = (kind, value, number) => {
     const inside = value instanceof Node ? value : typeof value === "number" ? value.toLocaleString("en") : value;
@@ -51,36 +51,36 @@ const meter = (share) => {
 };
 const longest = (stages) => Object.entries(stages).sort((a, b) => b[1] - a[1])[0]?.[0];
 
-async function now() {
-  const [latency, shards] = await Promise.all([ask("v1/latency?last=10&percentile=50,99,99.9"), ask("v1/shards")]);
+async function overviewScreen() {
+  const [latency, shards] = await Promise.all([getJson("v1/latency?last=10&percentile=50,99,99.9"), getJson("v1/shards")]);
   const seconds = latency.since.seconds || 1;
   const produce = latency.apis.find((api) => api.api === "Produce");
-  const at = (place) => duration(produce?.percentiles[place]?.below);
+  const at = (place) => duration(produce?.percentiles[place]?.upper_bound_ns);
   const requests = latency.apis.reduce((sum, api) => sum + api.requests, 0);
-  const cards = [card("requests a second", Math.round(requests / seconds).toLocaleString("en"))];
+  const cards = [card("Requests/s", Math.round(requests / seconds).toLocaleString("en"))];
   cards.push(card("Produce p50", at(0)), card("p99", at(1)), card("p99.9", at(2)));
-  if (shards.budget != null) cards.push(card("error budget left", Math.round(shards.budget * 100) + "%"));
+  if (shards.error_budget_remaining != null) cards.push(card("Error budget remaining", Math.round(shards.error_budget_remaining * 100) + "%"));
   const apis = latency.apis.map((api) => [
-    make("a", { href: `#why?api=${api.api}&percentile=99&last=60` }, api.api),
+    make("a", { href: `#latency?api=${api.api}&percentile=99&last=60` }, api.api),
     Math.round(api.requests / seconds),
-    ...api.percentiles.map((at) => duration(at.below)),
+    ...api.percentiles.map((at) => duration(at.upper_bound_ns)),
     longest(api.percentiles[1]?.stages ?? {}),
   ]);
-  const rows = shards.shards.map((shard) => [shard.shard, meter(shard.busy), shard.stalls]);
+  const rows = shards.shards.map((shard) => [shard.shard, meter(shard.busy_ratio), shard.stalls]);
   return [
     make("div", { class: "cards" }, ...cards),
-    make("h2", {}, "Requests of the last seconds"),
-    table(["API", "a second", "p50", "p99", "p99.9", "most of p99 is spent in"], apis),
+    make("h2", {}, "Recent requests"),
+    table(["API", "requests/s", "p50", "p99", "p99.9", "longest stage at p99"], apis),
     make("h2", {}, "Shards"),
-    table(["shard", "busy", "stalls since the start"], rows),
+    table(["shard", "busy", "stalls since startup"], rows),
   ];
 }
 
-// A bar for each stage, each beginning where the one before ended.
+// Renders a waterfall chart: one bar per stage, each starting where the previous one ends.
 function waterfall(stages) {
   const passed = STAGES.filter((stage) => stages[stage] != null);
   const all = passed.reduce((sum, stage) => sum + stages[stage], 0) || 1;
-  const [width, height, left] = [900, 24, 160];
+  const [width, height, left] = [900, 24, 200];
   const svg = make("svg", { viewBox: `0 0 ${width + left + 80} ${passed.length * height}`, width: "100%" });
   let before = 0;
   passed.forEach((stage, at) => {
@@ -97,13 +97,13 @@ function waterfall(stages) {
 }
 
 const choice = (name, chosen, values) => {
-  // A link may name another one.
+  // The URL may select a value that is not in the list.
   const all = values.includes(chosen) ? values : [chosen, ...values];
   const options = all.map((value) => make("option", value === chosen ? { selected: "" } : {}, value));
   return make("label", {}, name + " ", make("select", { name }, ...options));
 };
 
-// A form whose values become the link of the screen.
+// Creates a form that stores its values in the URL fragment.
 function chooser(screen, ...fields) {
   const form = make("form", {}, ...fields);
   form.addEventListener("change", () => {
@@ -112,47 +112,47 @@ function chooser(screen, ...fields) {
   return form;
 }
 
-async function why(chosen) {
+async function latencyScreen(chosen) {
   const { api = "Produce", percentile = "99", last = "60" } = chosen;
-  const answer = await ask(`v1/latency?${new URLSearchParams({ api, percentile, last })}`);
+  const response = await getJson(`v1/latency?${new URLSearchParams({ api, percentile, last })}`);
   const fields = [choice("api", api, ["Produce", "Fetch", "Metadata", "OffsetCommit", "JoinGroup", "Heartbeat"])];
   fields.push(choice("percentile", percentile, ["50", "90", "99", "99.9", "99.99"]), choice("last", last, ["10", "60", "600", "3600"]));
-  const form = chooser("why", ...fields);
-  const of = answer.apis[0];
-  if (!of) return [form, make("p", {}, `There was no ${api} in that time.`)];
+  const form = chooser("latency", ...fields);
+  const of = response.apis[0];
+  if (!of) return [form, make("p", {}, `No ${api} requests in this period.`)];
   const at = of.percentiles[0];
-  const sentence = `p${percentile} of ${of.requests.toLocaleString("en")} requests: ${duration(at.from)} to ${duration(at.below)}. Where that time went, on average:`;
-  return [form, make("p", {}, sentence), waterfall(at.stages)];
+  const summary = `p${percentile} of ${of.requests.toLocaleString("en")} requests: ${duration(at.lower_bound_ns)} to ${duration(at.upper_bound_ns)}. Average time per stage:`;
+  return [form, make("p", {}, summary), waterfall(at.stages)];
 }
 
-async function time(chosen) {
+async function historyScreen(chosen) {
   const { api = "Produce" } = chosen;
-  const answer = await ask(`v1/history?api=${encodeURIComponent(api)}`);
+  const response = await getJson(`v1/history?api=${encodeURIComponent(api)}`);
   const canvas = make("canvas", { width: 1800, height: 640 });
   const listed = make("div");
   const drawn = Date.now();
-  draw(canvas, answer.intervals);
+  draw(canvas, response.intervals);
   canvas.addEventListener("click", async (event) => {
     const { right, width } = canvas.getBoundingClientRect();
-    const back = Math.ceil(((right - event.clientX) / width) * columns(answer.intervals));
-    const interval = answer.intervals.at(-Math.max(back, 1));
+    const back = Math.ceil(((right - event.clientX) / width) * columns(response.intervals));
+    const interval = response.intervals.at(-Math.max(back, 1));
     if (!interval) return;
-    const slow = (await ask("v1/slow")).slowest.filter((one) => {
-      const ago = (drawn - one.ended_ms) / 1000;
-      return ago <= interval.ago && ago >= interval.ago - interval.seconds;
+    const slow = (await getJson("v1/slow")).slowest.filter((one) => {
+      const ago = (drawn - one.end_time_ms) / 1000;
+      return ago <= interval.age_s && ago >= interval.age_s - interval.duration_s;
     });
-    const when = new Date(drawn - interval.ago * 1000).toLocaleTimeString();
-    listed.replaceChildren(make("h2", {}, `Slowest requests of the ${interval.seconds} s from ${when} on`), slowest(slow));
+    const when = new Date(drawn - interval.age_s * 1000).toLocaleTimeString();
+    listed.replaceChildren(make("h2", {}, `Slowest requests in the ${interval.duration_s} s starting at ${when}`), slowest(slow));
   });
-  const form = chooser("time", choice("api", api, ["Produce", "Fetch", "Metadata", "OffsetCommit"]));
-  const legend = "Darker is more requests; upwards is slower. Marks below: red a stall, blue a compaction. A click lists the slowest of that moment, for two minutes back.";
+  const form = chooser("history", choice("api", api, ["Produce", "Fetch", "Metadata", "OffsetCommit"]));
+  const legend = "Latency (vertical) over time (horizontal). Darker cells contain more requests. Red marks are shard stalls, blue marks are compactions. Click a column from the last two minutes to list its slowest requests.";
   return [form, canvas, make("p", {}, legend), listed];
 }
 
-// There is room for so many: the last ones stand at the right.
+// Returns the number of heat map columns. The newest interval is on the right.
 const columns = (intervals) => Math.max(intervals.length, 30);
 
-// Each interval a column, each bucket of its histogram a cell.
+// Draws the heat map: one column per interval, one cell per histogram bucket.
 function draw(canvas, intervals) {
   const paint = canvas.getContext("2d");
   const [low, high, foot] = [Math.log(10e3), Math.log(10e9), 20];
@@ -167,7 +167,7 @@ function draw(canvas, intervals) {
       paint.fillStyle = `rgba(42, 120, 214, ${0.15 + (0.85 * Math.log1p(count)) / Math.log1p(most)})`;
       paint.fillRect(x, y(below), Math.ceil(wide), Math.max(2, y(from || below / 2) - y(below)));
     }
-    const marks = [["loop_stalls", "#d6452a"], ["compactions", "#2a78d6"]];
+    const marks = [["reactor_stalls", "#d6452a"], ["compactions", "#2a78d6"]];
     marks.forEach(([name, colour], row) => {
       paint.fillStyle = colour;
       if (interval.events[name]) paint.fillRect(x, height + 2 + row * 9, Math.max(3, wide - 1), 7);
@@ -179,42 +179,42 @@ function draw(canvas, intervals) {
 
 const slowest = (rows) =>
   table(
-    ["took", "API", "about", "client", "shard", "most of it in"],
-    rows.map((one) => [duration(one.took), one.api, one.about, one.client, one.shard, longest(one.stages)]),
+    ["duration", "API", "partition", "client", "shard", "longest stage"],
+    rows.map((one) => [duration(one.duration_ns), one.api, one.partition, one.client, one.shard, longest(one.stages)]),
   );
 
-async function who() {
-  const { slowest: rows } = await ask("v1/slow");
+async function clientsScreen() {
+  const { slowest: rows } = await getJson("v1/slow");
   const by = (name) => {
     const found = Map.groupBy(rows, (one) => one[name] || "-");
-    const all = [...found].map(([of, its]) => [of, its.length, duration(its[0].took), longest(its[0].stages)]);
-    return table([name === "about" ? "partition" : name, "of the slowest", "worst", "most of it in"], all);
+    const all = [...found].map(([of, its]) => [of, its.length, duration(its[0].duration_ns), longest(its[0].stages)]);
+    return table([name, "slow requests", "max latency", "longest stage"], all);
   };
-  const parts = [make("h2", {}, "Clients with the slowest requests of the last minutes"), by("client")];
-  parts.push(make("h2", {}, "Partitions that they were about"), by("about"));
+  const parts = [make("h2", {}, "Recent slow requests by client"), by("client")];
+  parts.push(make("h2", {}, "Recent slow requests by partition"), by("partition"));
   try {
-    const { groups } = await ask("v1/groups");
+    const { groups } = await getJson("v1/groups");
     const time = (seconds) => (seconds === null ? null : duration(Math.round(seconds * 1e9)));
-    const lagging = groups.map((one) => [one.group, one.state, one.lag, time(one.behind)]);
-    parts.push(make("h2", {}, "Groups, the furthest behind first"), table(["group", "state", "records behind", "time behind"], lagging));
+    const lagging = groups.map((one) => [one.group, one.state, one.lag, time(one.lag_seconds)]);
+    parts.push(make("h2", {}, "Consumer groups by lag"), table(["group", "state", "lag (records)", "lag (time)"], lagging));
   } catch (error) {
     parts.push(make("p", { class: "fault" }, error.message));
   }
-  parts.push(make("h2", {}, "The slowest requests"), slowest(rows.slice(0, 20)));
+  parts.push(make("h2", {}, "Slowest requests"), slowest(rows.slice(0, 20)));
   return parts;
 }
 
-async function topics(chosen) {
+async function topicsScreen(chosen) {
   if (chosen.topic) return messages(chosen);
-  const { topics: all } = await ask("v1/topics");
+  const { topics: all } = await getJson("v1/topics");
   const link = (one) => make("a", { href: `#topics?topic=${encodeURIComponent(one.topic)}` }, one.topic);
-  return [table(["topic", "partitions", "records, about"], all.map((one) => [link(one), one.partitions, one.records]))];
+  return [table(["topic", "partitions", "records (approx.)"], all.map((one) => [link(one), one.partitions, one.records]))];
 }
 
 async function messages({ topic }) {
   const title = make("h2", {}, topic);
   try {
-    const { records } = await ask(`v1/messages?topic=${encodeURIComponent(topic)}`);
+    const { records } = await getJson(`v1/messages?topic=${encodeURIComponent(topic)}`);
     const bytes = (value) => make("span", {}, value ?? "null");
     const rows = records.map((one) => [one.partition, one.offset, new Date(one.timestamp).toISOString(), bytes(one.key), bytes(one.value)]);
     return [title, table(["partition", "offset", "time", "key", "value"], rows)];
@@ -223,45 +223,45 @@ async function messages({ topic }) {
   }
 }
 
-// The arguments come from the URL, which anyone can send. No quoting is safe in every shell, so others are left out.
+// The arguments come from the URL, which anyone can send. No quoting is safe in every shell, so unsafe ones are replaced.
 const shellWord = (text) => (/^[\w.][\w.-]*$/.test(text) ? text : "NAME");
 const SCREENS = {
-  now: [now, () => "tailwater top"],
-  why: [why, ({ api = "Produce", percentile = "99", last = "60" }) => `tailwater latency ${shellWord(api)} ${shellWord("p" + percentile)} --last ${shellWord(last + "s")}`],
-  time: [time, () => "tailwater latency --slow"],
-  who: [who, () => "tailwater top --by client"],
-  topics: [topics, ({ topic }) => (topic ? `tailwater consume ${shellWord(topic)} --tail 20 --format jsonl` : "tailwater topics list")],
+  overview: [overviewScreen, () => "tailwater top"],
+  latency: [latencyScreen, ({ api = "Produce", percentile = "99", last = "60" }) => `tailwater latency ${shellWord(api)} ${shellWord("p" + percentile)} --last ${shellWord(last + "s")}`],
+  history: [historyScreen, () => "tailwater latency --slow"],
+  clients: [clientsScreen, () => "tailwater top --by client"],
+  topics: [topicsScreen, ({ topic }) => (topic ? `tailwater consume ${shellWord(topic)} --tail 20 --format jsonl` : "tailwater topics list")],
 };
 
-let turn = 0;
-let asking = false;
+let generation = 0;
+let loading = false;
 
-// Again, unless the last answer is still waited for.
+// Reloads the screen unless a request is still in flight.
 async function refresh() {
-  if (!asking) await show();
+  if (!loading) await show();
 }
 
 async function show() {
-  const mine = ++turn;
-  asking = true;
-  const [name, query] = (location.hash.slice(1) || "now").split("?");
-  const [screen, command] = SCREENS[name] ?? SCREENS.now;
+  const mine = ++generation;
+  loading = true;
+  const [name, query] = (location.hash.slice(1) || "overview").split("?");
+  const [screen, command] = SCREENS[name] ?? SCREENS.overview;
   const chosen = Object.fromEntries(new URLSearchParams(query));
   for (const link of document.querySelectorAll("nav a")) link.className = link.hash === "#" + name ? "here" : "";
   byId("command").textContent = command(chosen);
   try {
     const parts = await screen(chosen);
-    // Another screen was chosen meanwhile, or somebody is choosing.
-    if (mine !== turn || document.activeElement?.tagName === "SELECT") return;
+    // Discard the result if the user has switched screens or is using a drop-down.
+    if (mine !== generation || document.activeElement?.tagName === "SELECT") return;
     byId("screen").replaceChildren(...parts);
     byId("state").textContent = new Date().toLocaleTimeString();
     byId("state").className = "";
   } catch (error) {
-    if (mine !== turn) return;
+    if (mine !== generation) return;
     byId("state").textContent = error.message;
     byId("state").className = "bad";
   } finally {
-    if (mine === turn) asking = false;
+    if (mine === generation) loading = false;
   }
 }
 
@@ -271,7 +271,7 @@ addEventListener("hashchange", () => {
 });
 setInterval(() => {
   const [name] = location.hash.slice(1).split("?");
-  // What was clicked for stays.
-  if (!document.hidden && !["time", "topics"].includes(name)) refresh();
+  // These screens do not auto-refresh, which would discard what the user has selected.
+  if (!document.hidden && !["history", "topics"].includes(name)) refresh();
 }, REFRESH_MS);
 show();

@@ -1,30 +1,30 @@
-//! What is left of an hour's error budget.
+//! Tracks the remaining latency error budget over the last hour.
 //!
-//! Of the acknowledgements of the last hour one in a thousand may be late. Kept are the sums as they were
-//! at the begin of each of the last minutes, [`MINUTES`] at most.
+//! One in 1,000 acknowledgements may miss the latency target. The totals are sampled once a minute, and at most
+//! [`MINUTES`] samples are kept.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use tailwater_shards::Acknowledged;
 
-/// What the budget is of.
+/// Length of the sliding window, in minutes.
 const MINUTES: usize = 60;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// Of so many one may be late.
+/// One acknowledgement in this many may be late.
 const ONE_IN: f64 = 1000.0;
 
-/// See the module.
+/// A sliding window of acknowledgement totals.
 #[derive(Debug, Default)]
 pub(crate) struct Budget {
-    /// When each was taken, from the begin, and the sums then.
+    /// The time of each sample, relative to the first, and the totals at that time.
     begun: VecDeque<(Duration, Acknowledged)>,
 }
 
 impl Budget {
-    /// What is left, of 1, when the sums are `now` at `at`; below 0 when more was spent.
+    /// Returns the unspent fraction of the budget, given the totals `now` at time `at`. Negative if overspent.
     pub(crate) fn remaining(&mut self, at: Duration, now: Acknowledged) -> f64 {
         let last = self.begun.back().map(|(then, _)| *then);
         if last.is_none_or(|then| at >= then + MINUTE) {
@@ -54,7 +54,7 @@ mod tests {
     fn late_acknowledgements_spend_it_and_an_hour_later_it_is_whole_again() {
         let mut budget = Budget::default();
         let minute = |count: u32| MINUTE * count;
-        assert_eq!(budget.remaining(minute(0), sums(0, 0)), 1.0, "nobody asked");
+        assert_eq!(budget.remaining(minute(0), sums(0, 0)), 1.0, "no requests yet");
         assert_eq!(budget.remaining(minute(1), sums(10_000, 0)), 1.0);
         assert_eq!(budget.remaining(minute(2), sums(20_000, 5)), 0.75);
         assert_eq!(budget.remaining(minute(3), sums(20_000, 40)), -1.0);

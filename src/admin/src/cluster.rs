@@ -1,5 +1,5 @@
-//! What only the protocol tells: topics, groups and, if that is allowed, records. The broker is asked as by any
-//! client, on a thread that gives way to shards, one question at a time.
+//! Console queries that need the Kafka protocol: topics, groups and, if enabled, records. They run one at a time
+//! through an ordinary client, on a thread with lower priority than the shards.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
@@ -7,27 +7,27 @@ use std::time::{Duration, SystemTime};
 use serde_json::{Value, json};
 use tailwater_client::{Client, Committed, Config, Consumer, Error, Thread, When, block_on};
 
-/// What the broker's other operators see of it.
+/// The console's client ID.
 const CONSOLE: &str = "tailwater-console";
 
-/// How long a question may take.
+/// Timeout of one query.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Records that the page shows of a partition, and of each no more bytes than this.
+/// Maximum records shown per partition, and maximum bytes shown per key or value.
 const SHOWN_RECORDS: i64 = 20;
 const SHOWN_BYTES: usize = 1_000;
 
-/// The broker as its clients see it.
+/// The console's client-side view of the broker.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     client: Config,
-    /// Whether records may be shown.
+    /// Whether the console may show record contents.
     shows_messages: bool,
-    /// One question at a time.
+    /// Serializes queries.
     turn: Mutex<()>,
 }
 
-/// What is asked.
+/// A console query.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Question {
     Topics,
@@ -38,7 +38,7 @@ pub(crate) enum Question {
 type Asked<T> = Result<T, Error>;
 
 impl Cluster {
-    /// Of a broker that is asked so.
+    /// Creates a view that connects with the given client configuration.
     pub(crate) fn new(mut client: Config, shows_messages: bool) -> Self {
         CONSOLE.clone_into(&mut client.client_id);
         (client.timeout, client.answer_max) = (PATIENCE, PATIENCE);
@@ -49,14 +49,14 @@ impl Cluster {
         }
     }
 
-    /// The answer, or a sentence. Blocks.
+    /// Runs a query, blocking until it completes. Returns JSON or an error message.
     pub(crate) fn ask(&self, question: &Question) -> Result<Value, String> {
         if matches!(question, Question::Messages(_)) && !self.shows_messages {
-            let sentence = "Records are shown only by a broker that was started with --console-messages: whoever reaches this page could read them.";
+            let sentence = "Record viewing is disabled. Start the broker with --console-messages to enable it; anyone who can open this page can then read records.";
             return Err(sentence.to_owned());
         }
         let _turn = self.turn.lock().unwrap_or_else(PoisonError::into_inner);
-        // Where that fails it is slower for others, and no fault.
+        // Failing to lower the priority only affects latency.
         let _ = tailwater_shards::give_way_to_shards();
         let config = self.client.clone();
         let answered = block_on(async {
@@ -86,7 +86,7 @@ async fn topics(client: &mut Client<Thread>) -> Asked<Value> {
     Ok(json!({"topics": rows}))
 }
 
-/// Each group with its lag in records, about, and in time: for how many seconds its next record has waited.
+/// Lists each group with its approximate lag in records and the age in seconds of its oldest unconsumed record.
 async fn groups(client: Client<Thread>) -> Asked<Value> {
     const PATIENCE: Duration = Duration::from_millis(500);
     let mut consumer = Consumer::new(client);
@@ -104,7 +104,7 @@ async fn groups(client: Client<Thread>) -> Asked<Value> {
         let records: i64 = lag.values().map(|lag| lag.offsets()).sum();
         rows.push((
             records,
-            json!({"group": group.group, "state": group.state, "lag": records, "behind": behind}),
+            json!({"group": group.group, "state": group.state, "lag": records, "lag_seconds": behind}),
         ));
     }
     rows.sort_by_key(|(lag, _)| std::cmp::Reverse(*lag));
@@ -122,7 +122,7 @@ fn shown(bytes: Option<&[u8]>) -> Value {
     bytes.map_or(Value::Null, |bytes| json!(String::from_utf8_lossy(bytes)))
 }
 
-/// The last records of each partition.
+/// Returns the last records of each partition.
 async fn messages(mut client: Client<Thread>, topic: &str) -> Asked<Value> {
     let topic = client.topic(topic).await?;
     let bounds = client.bounds(&topic).await?;

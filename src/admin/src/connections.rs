@@ -1,4 +1,4 @@
-//! The connections that are served, and which of them goes when one more comes.
+//! Tracks open admin connections and evicts the longest-idle one at the connection limit.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 
 use crate::limits::CONNECTIONS_MAX;
 
-/// All of them. Clones are the same.
+/// The set of open connections. Clones share the same set.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Connections {
     served: Arc<Mutex<Served>>,
@@ -17,18 +17,18 @@ pub(crate) struct Connections {
 #[derive(Debug, Default)]
 struct Served {
     next: u64,
-    /// At most [`CONNECTIONS_MAX`].
+    /// Holds at most [`CONNECTIONS_MAX`] entries.
     by_number: BTreeMap<u64, One>,
 }
 
 #[derive(Debug)]
 struct One {
-    /// When it came, asked or was answered last.
+    /// Time of the last accept, request or response.
     last: Instant,
     closed: Arc<Notify>,
 }
 
-/// One of them; it has gone when this is dropped.
+/// A handle to one open connection. Dropping it unregisters the connection.
 #[derive(Debug)]
 pub(crate) struct Connection {
     all: Connections,
@@ -38,11 +38,11 @@ pub(crate) struct Connection {
 
 impl Connections {
     fn served(&self) -> std::sync::MutexGuard<'_, Served> {
-        // Whoever panicked with it left it whole: each change is one insert or remove.
+        // A poisoned lock is safe to use: every update is a single insert or remove.
         self.served.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// One more. If there are as many as may be, the one that has done nothing for longest is closed.
+    /// Registers a new connection. At the limit, first closes the connection that has been idle longest.
     pub(crate) fn one_more(&self, now: Instant) -> Connection {
         let mut served = self.served();
         if served.by_number.len() >= CONNECTIONS_MAX {
@@ -68,14 +68,14 @@ impl Connections {
 }
 
 impl Connection {
-    /// It asked, or was answered.
+    /// Records a request or response on this connection.
     pub(crate) fn moved(&self, now: Instant) {
         if let Some(one) = self.all.served().by_number.get_mut(&self.number) {
             one.last = now;
         }
     }
 
-    /// Waits until it is to be closed for another one.
+    /// Waits until this connection is evicted.
     pub(crate) async fn closed(&self) {
         self.closed.notified().await;
     }
@@ -120,7 +120,7 @@ mod tests {
         assert!(!is_closed(&one_more));
         drop(one_more);
         drop(all.one_more(at(102)));
-        assert!(!is_closed(&first[2]), "there was a place");
+        assert!(!is_closed(&first[2]), "no eviction below the limit");
         assert_eq!(all.served().by_number.len(), CONNECTIONS_MAX - 1);
         drop(first);
         assert!(all.served().by_number.is_empty());

@@ -1,5 +1,5 @@
-//! Who is answered: everybody on this machine, and from elsewhere whoever shows a token or a certificate. That the
-//! broker lives and is ready is told to all.
+//! Authentication for the admin API. Local clients need none; remote clients need a token or a client certificate. The
+//! liveness and readiness endpoints are open to everyone.
 
 use std::sync::Arc;
 
@@ -8,29 +8,28 @@ use axum::response::{IntoResponse, Response};
 use tailwater_security::same_secret;
 use tailwater_security::tls::Secret;
 
-/// What is asked of operators who are not on this machine.
+/// Authentication and TLS settings for remote clients of the admin API.
 #[derive(Debug, Clone, Default)]
 pub struct Guard {
-    /// What they have to know.
+    /// The token that remote clients must present.
     pub token: Option<Secret>,
-    /// What connections are encrypted with, if they are.
+    /// The TLS configuration, if the admin API uses TLS.
     pub tls: Option<Arc<rustls::ServerConfig>>,
-    /// Whether who has come through TLS has shown a certificate.
+    /// Whether TLS requires a client certificate, so that every connection is already authenticated.
     pub is_mutual: bool,
 }
 
 const OPEN: [&str; 2] = ["/healthz", "/readyz"];
 
-const REFUSED: &str = "operators who are not on the broker's machine show a token (--admin-token) or a certificate \
-                       (--admin-client-ca); /healthz and /readyz are open\n";
+const REFUSED: &str = "authentication required: remote clients must present a token (--admin-token) or a client certificate (--admin-client-ca); /healthz and /readyz need no authentication\n";
 
 impl Guard {
-    /// The answer for who may not be told.
+    /// Returns a 401 response if the request is not authorized.
     pub(crate) fn refusal(&self, path: &str, headers: &HeaderMap) -> Option<Response> {
         if self.is_mutual || OPEN.contains(&path) || self.knows(headers) {
             return None;
         }
-        // Browsers ask for a password then: the token is one.
+        // This header makes browsers prompt for a password; the token is accepted as that password.
         let asks = [(header::WWW_AUTHENTICATE, "Basic realm=\"tailwater\"")];
         Some((StatusCode::UNAUTHORIZED, asks, REFUSED).into_response())
     }
@@ -94,7 +93,7 @@ mod tests {
             );
             assert_eq!(status(&guard, "/readyz", shown), None);
         }
-        // Without a token nobody has it.
+        // If no token is configured, none is accepted.
         assert!(status(&Guard::default(), "/", "Bearer ").is_some());
     }
 }

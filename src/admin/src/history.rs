@@ -1,9 +1,9 @@
-//! What the last hour's requests took, by intervals.
+//! Request latency history for the last hour, in fixed intervals.
 //!
-//! Owns what each interval added to the histograms of each API and shard. Shards know nothing of it.
+//! Stores each interval's histogram delta per API and shard. The shards are not involved.
 //!
-//! Bounds: [`HISTORY_MAX`] of time and [`HISTORY_BYTES_MAX`] of memory; beyond either the oldest intervals
-//! go. What an answer covers is told with it.
+//! The oldest intervals are dropped beyond [`HISTORY_MAX`] of age or [`HISTORY_BYTES_MAX`] of memory. Query results
+//! state the period that they cover.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -17,7 +17,7 @@ use crate::watched::Serving;
 
 type Of = (u16, usize);
 
-/// See the module.
+/// Latency histograms of recent intervals.
 #[derive(Debug, Default)]
 pub(crate) struct History(Mutex<Kept>);
 
@@ -25,7 +25,7 @@ pub(crate) struct History(Mutex<Kept>);
 struct Kept {
     intervals: VecDeque<Interval>,
     bytes: usize,
-    /// As the histograms were when the last interval ended.
+    /// The cumulative histograms at the end of the last completed interval.
     last: BTreeMap<Of, Snapshot>,
     last_events: Vec<u64>,
 }
@@ -47,16 +47,16 @@ impl Interval {
     }
 }
 
-/// What is told beside the requests of an interval.
+/// Counters that are recorded with each interval.
 pub(crate) const EVENTS: [Counter; 2] = [Counter::LoopStalls, Counter::Compactions];
 
-/// What a page draws of an interval.
+/// One interval of the console's heat map.
 pub(crate) struct Drawn {
-    /// How long ago it began.
+    /// Time since the interval began.
     pub(crate) ago: Duration,
     pub(crate) lasted: Duration,
     pub(crate) requests: Histogram,
-    /// As many as each of [`EVENTS`] were counted.
+    /// The count of each of [`EVENTS`] in this interval.
     pub(crate) events: Vec<u64>,
 }
 
@@ -64,7 +64,7 @@ fn bytes_of(added: &[(Of, PackedSnapshot)]) -> usize {
     added.iter().map(|(_, packed)| packed.bytes()).sum()
 }
 
-/// The number of an API in histograms.
+/// Returns the histogram index of an API.
 pub(crate) fn kind_of(api: ApiKey) -> Option<usize> {
     usize::try_from(api as i16).ok()
 }
@@ -74,12 +74,12 @@ impl History {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Ends an interval if its time is over.
+    /// Closes the current interval and starts a new one, if it is due.
     pub(crate) fn look(&self, serving: &Serving, now: Instant) {
         let mut kept = self.kept();
         let kept = &mut *kept;
         let Some(last) = kept.intervals.back() else {
-            // What was served before the first look belongs to the first interval.
+            // Requests served before the first sample count toward the first interval.
             kept.last_events = vec![0; EVENTS.len()];
             return kept.intervals.push_back(Interval::new(now));
         };
@@ -111,7 +111,7 @@ impl History {
                 .sum()
         };
         let events: Vec<u64> = EVENTS.map(all).to_vec();
-        // That belongs to the interval that ends now.
+        // The deltas belong to the interval that is being closed.
         if let Some(ends) = kept.intervals.back_mut() {
             kept.bytes += bytes_of(&added);
             ends.added = added;
@@ -133,7 +133,7 @@ impl History {
         }
     }
 
-    /// What these shards have recorded of an API in the last intervals, up to now; and for how long that is.
+    /// Returns the merged histogram of `api` on `shards` for about the `last` period, and the period actually covered.
     pub(crate) fn since(
         &self,
         serving: &Serving,
@@ -172,7 +172,7 @@ impl History {
 }
 
 impl History {
-    /// An API's requests of all intervals, the oldest first.
+    /// Returns every interval's histogram for `api`, oldest first.
     pub(crate) fn drawn(&self, api: ApiKey) -> Vec<Drawn> {
         let kept = self.kept();
         let kind = kind_of(api);
@@ -210,7 +210,7 @@ mod tests {
     #[test]
     fn an_interval_has_what_was_recorded_in_it_and_an_hour_is_kept() {
         let (watched, record) = serving_with();
-        let serving = watched.serving().expect("it serves");
+        let serving = watched.serving().expect("broker is serving");
         let produces = |last: u64| {
             let last = Duration::from_secs(last);
             let found = serving
@@ -221,9 +221,9 @@ mod tests {
         let now = Instant::now();
         let ago = |seconds| {
             now.checked_sub(Duration::from_secs(seconds))
-                .expect("the machine is older")
+                .expect("uptime is long enough")
         };
-        // Before the first look.
+        // Recorded before the first sample.
         record(1_000);
         serving.history.look(serving, ago(100));
         record(5);

@@ -1,4 +1,4 @@
-//! The listener: which paths there are, and the bounds of every connection.
+//! The admin HTTP server: routes and per-connection limits.
 
 use std::io;
 use std::net::TcpListener as StdListener;
@@ -34,10 +34,10 @@ use crate::rates::Of;
 use crate::watched::{Readiness, Watched, WorkSampler};
 use crate::{page, rates, slow};
 
-/// What Prometheus takes.
+/// Content type of the Prometheus text format.
 const METRICS_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Serves until it is told to stop.
+/// Serves requests until `stop` is notified.
 pub(crate) async fn serve(
     listener: StdListener,
     guard: Guard,
@@ -71,24 +71,24 @@ async fn accept(listener: &TcpListener, router: Router, guard: Arc<Guard>) {
             Ok((stream, _)) => {
                 let connection = Arc::new(connections.one_more(Instant::now()));
                 tokio::spawn(open(stream, router.clone(), connection, Arc::clone(&guard)));
-                // Whoever had to go for it does so before the next one comes.
+                // Let an evicted connection close before accepting the next one.
                 tokio::task::yield_now().await;
             }
             Err(error) => {
-                tracing::debug!("the admin listener cannot accept: {error}");
+                tracing::debug!("admin API failed to accept a connection: {error}");
                 sleep(ACCEPT_BACKOFF).await;
             }
         }
     }
 }
 
-/// What a page of somebody else's is told whose name was made to lead here.
-const FOREIGN: &str = "this listener is for this machine: ask it by localhost or its address\n";
+/// Response to a loopback request with a non-local `Host` header, which may be a DNS rebinding attack.
+const FOREIGN: &str = "invalid Host header: on a loopback connection, use localhost or a loopback address\n";
 
-/// Whether the request was made to a name that only this machine has.
+/// Returns whether the `Host` header is absent, `localhost` or a loopback address.
 fn names_this_machine(headers: &axum::http::HeaderMap) -> bool {
     let Some(host) = headers.get(header::HOST) else {
-        // No browser leaves it out.
+        // Browsers always send `Host`.
         return true;
     };
     let host = host.to_str().unwrap_or_default();
@@ -102,7 +102,7 @@ fn names_this_machine(headers: &axum::http::HeaderMap) -> bool {
             .is_ok_and(|ip: std::net::IpAddr| ip.to_canonical().is_loopback())
 }
 
-/// Encrypts a connection if it is to be, and answers what comes.
+/// Performs the TLS handshake, if configured, and serves the connection.
 async fn open(stream: TcpStream, router: Router, connection: Arc<Connection>, guard: Arc<Guard>) {
     let is_local = stream
         .local_addr()
@@ -113,8 +113,8 @@ async fn open(stream: TcpStream, router: Router, connection: Arc<Connection>, gu
     let opening = TlsAcceptor::from(Arc::clone(tls)).accept(stream);
     match timeout(HEAD_MAX, opening).await {
         Ok(Ok(stream)) => converse(stream, router, connection, (is_local, guard)).await,
-        Ok(Err(error)) => tracing::debug!("an operator's connection is not encrypted: {error}"),
-        Err(_) => tracing::debug!("an operator's connection was too slow to encrypt"),
+        Ok(Err(error)) => tracing::debug!("admin API TLS handshake failed: {error}"),
+        Err(_) => tracing::debug!("admin API TLS handshake timed out"),
     }
 }
 
@@ -155,13 +155,13 @@ async fn converse(
     let ended = tokio::select! {
         ended = timeout(CONNECTION_MAX, served) => ended,
         () = connection.closed() => {
-            return tracing::debug!("an admin connection was closed for another one");
+            return tracing::debug!("admin connection evicted at the connection limit");
         }
     };
     match ended {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::debug!("an admin connection ended: {error}"),
-        Err(_) => tracing::debug!("an admin connection had its time"),
+        Ok(Err(error)) => tracing::debug!("admin connection failed: {error}"),
+        Err(_) => tracing::debug!("admin connection reached its maximum lifetime"),
     }
 }
 
@@ -205,10 +205,10 @@ async fn messages_json(State(watched): State<Arc<Watched>>, uri: axum::http::Uri
     of_cluster(watched, Question::Messages(topic.unwrap_or_default())).await
 }
 
-/// So many threads at most wait for a broker's answer.
+/// Limits the number of threads that block on the broker.
 static QUESTIONS: Semaphore = Semaphore::const_new(2);
 
-/// Asks on another thread, as it blocks, when its turn has come; whoever has gone by then asks nothing.
+/// Runs a blocking query on another thread once a permit is free. The query is skipped if the client disconnects first.
 async fn aside<T: Send + 'static>(ask: impl FnOnce() -> T + Send + 'static) -> Option<T> {
     let turn = QUESTIONS.acquire().await.ok()?;
     let asked = tokio::task::spawn_blocking(move || {
@@ -263,7 +263,7 @@ async fn healthz(State(watched): State<Arc<Watched>>) -> Response {
     match watched.still() {
         None => "ok\n".into_response(),
         Some(shard) => {
-            let sentence = format!("shard {} stands still\n", shard.0);
+            let sentence = format!("shard {} is stalled\n", shard.0);
             (StatusCode::SERVICE_UNAVAILABLE, sentence).into_response()
         }
     }

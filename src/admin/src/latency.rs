@@ -1,10 +1,9 @@
-//! `/v1/latency`: how long the requests at a percentile took, and in which stages.
+//! `/v1/latency`: request latency at given percentiles, broken down by stage.
 //!
-//! Asked by `api` (Kafka's name; default: all that were asked for), `percentile` (some, with
-//! commas; default 50, 99 and 99.9), `shard` (default: all together) and `last` (so many seconds, up to an
-//! hour; default: since the start). The stages of a percentile
-//! are the averages of the requests that took as long, to an eighth: so they sum up to what such
-//! a request took, which percentiles of the single stages would not.
+//! Query parameters: `api` (Kafka API name; default: every API with requests), `percentile` (comma-separated; default:
+//! 50, 99 and 99.9), `shard` (default: all combined) and `last` (seconds, up to an hour; default: since startup). The
+//! stage times of a percentile are averages over the requests in that percentile's histogram bucket (resolution: one
+//! eighth). They therefore add up to the latency of such a request, which per-stage percentiles would not.
 
 use std::time::Duration;
 
@@ -17,7 +16,7 @@ use crate::watched::Serving;
 
 const PERCENTILES_DEFAULT: &[f64] = &[50.0, 99.0, 99.9];
 
-/// What somebody wants to know.
+/// The parsed query parameters.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Asked {
     apis: Vec<ApiKey>,
@@ -26,13 +25,13 @@ pub(crate) struct Asked {
     last: Option<Duration>,
 }
 
-/// The name of an API, as Kafka has it.
+/// Returns Kafka's name for an API.
 pub(crate) fn name_of(api: ApiKey) -> String {
     format!("{api:?}")
 }
 
 impl Asked {
-    /// Reads a query. The error is one sentence.
+    /// Parses a query string. The error is a one-line message.
     pub(crate) fn parse(query: &str) -> Result<Self, String> {
         let mut asked = Self {
             apis: ApiKey::ALL.to_vec(),
@@ -47,16 +46,16 @@ impl Asked {
                 "percentile" => asked.percentiles = percentiles(value)?,
                 "shard" => {
                     let shard = value.parse();
-                    asked.shard = Some(shard.map_err(|_| format!("`{value}` is no shard"))?);
+                    asked.shard = Some(shard.map_err(|_| format!("invalid shard `{value}`: expected a number"))?);
                 }
                 "last" => {
                     let seconds = value.parse().map(Duration::from_secs);
                     asked.last =
-                        Some(seconds.map_err(|_| format!("`{value}` is no number of seconds"))?);
+                        Some(seconds.map_err(|_| format!("invalid value `{value}` for `last`: expected a number of seconds"))?);
                 }
                 _ => {
                     return Err(format!(
-                        "there is no `{name}`: api, percentile, shard or last"
+                        "unknown parameter `{name}`: expected api, percentile, shard or last"
                     ));
                 }
             }
@@ -68,22 +67,22 @@ impl Asked {
 pub(crate) fn api(name: &str) -> Result<ApiKey, String> {
     let mut all = ApiKey::ALL.iter().copied();
     all.find(|api| name_of(*api) == name)
-        .ok_or_else(|| format!("there is no API `{name}`"))
+        .ok_or_else(|| format!("unknown API `{name}`: use a Kafka API name such as Produce"))
 }
 
 fn percentiles(text: &str) -> Result<Vec<f64>, String> {
     let one = |word: &str| match word.parse::<f64>() {
         Ok(percent) if (0.0..=100.0).contains(&percent) => Ok(percent),
-        _ => Err(format!("`{word}` is no percentile: 0 to 100")),
+        _ => Err(format!("invalid percentile `{word}`: expected 0 to 100")),
     };
     let all: Vec<_> = text.split(',').take(PERCENTILES_MAX + 1).collect();
     if all.len() > PERCENTILES_MAX {
-        return Err(format!("at most {PERCENTILES_MAX} percentiles at once"));
+        return Err(format!("too many percentiles: the limit is {PERCENTILES_MAX}"));
     }
     all.into_iter().map(one).collect()
 }
 
-/// The answer. The error is one sentence.
+/// Builds the JSON response. The error is a one-line message.
 pub(crate) fn answer(serving: &Serving, asked: &Asked) -> Result<Value, String> {
     let shards: Vec<ShardId> = match asked.shard {
         None => serving.shards().collect(),
@@ -91,7 +90,7 @@ pub(crate) fn answer(serving: &Serving, asked: &Asked) -> Result<Value, String> 
             serving
                 .shards()
                 .find(|known| known.0 == shard)
-                .ok_or_else(|| format!("there is no shard {shard}"))?,
+                .ok_or_else(|| format!("shard {shard} does not exist"))?,
         ],
     };
     let mut apis = Vec::new();
@@ -124,7 +123,7 @@ pub(crate) fn answer(serving: &Serving, asked: &Asked) -> Result<Value, String> 
     Ok(json!({ "unit": "ns", "since": since, "shard": shard, "apis": apis }))
 }
 
-/// What those shards have recorded of an API together.
+/// Merges the histograms of `api` across `shards`.
 fn snapshot(serving: &Serving, api: ApiKey, shards: &[ShardId]) -> Option<Snapshot> {
     let kind = usize::try_from(api as i16).ok()?;
     let shards = shards.iter();
@@ -144,8 +143,8 @@ fn row(all: &Snapshot, percent: f64) -> Option<Value> {
         .collect();
     Some(json!({
         "percentile": percent,
-        "from": at.from_ns,
-        "below": at.below_ns,
+        "lower_bound_ns": at.from_ns,
+        "upper_bound_ns": at.below_ns,
         "requests": at.requests,
         "stages": stages,
     }))

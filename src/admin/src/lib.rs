@@ -1,17 +1,16 @@
-//! What the broker tells its operator over HTTP: metrics, health, and where the time goes.
+//! The admin HTTP API: metrics, health checks, latency breakdowns and the web console.
 //!
-//! Owns a listener and one thread of its own, pinned nowhere, with tokio and axum on it; nothing of
-//! it runs on a shard. What it tells it reads from cells that the shards write; where every core has a
-//! shard its thread gives way to them. It must not know how anything is served or stored, and it changes
-//! nothing.
+//! The API runs tokio and axum on one unpinned thread, never on a shard. It reads atomics that the shards write, and
+//! its thread has lower priority than the shards in case they occupy every CPU. It is read-only, and must not depend on
+//! how requests are served or data is stored.
 //!
-//! Bounds, for clients that mean harm: see [`limits`]. A client beyond [`limits::CONNECTIONS_MAX`]
-//! has the one closed that did nothing for longest; a request that comes too slowly or is too large ends its connection, and a
-//! connection ends by itself, whatever it does. Between requests one text of metrics is kept.
+//! See [`limits`] for the protection against hostile clients. Beyond [`limits::CONNECTIONS_MAX`] the longest-idle
+//! connection is evicted. A request that is too slow or too large closes its connection, and every connection has a
+//! maximum lifetime. Only one rendered metrics page is cached between requests.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "a thread, a clock and sockets of its own, beside the shards"
+    reason = "the admin server has its own thread, clock and sockets, outside the shards"
 )]
 
 mod budget;
@@ -43,7 +42,7 @@ pub use guard::Guard;
 pub use watched::Lists;
 use watched::Watched;
 
-/// A listener that answers.
+/// A running admin HTTP server.
 #[derive(Debug)]
 pub struct Admin {
     addr: SocketAddr,
@@ -52,41 +51,41 @@ pub struct Admin {
     thread: Option<JoinHandle<()>>,
 }
 
-/// Tells the listener how the broker is. Clone and Send.
+/// A handle through which the broker reports its state to the admin server. `Clone` and `Send`.
 #[derive(Debug, Clone)]
 pub struct Status {
     watched: Arc<Watched>,
 }
 
 impl Status {
-    /// Clients are served from now on, by shards with these figures.
+    /// Marks the broker as serving clients, and provides its shards' metrics.
     pub fn serves(&self, figures: Figures) {
         self.watched.serves(figures);
     }
 
-    /// These tell of each connection and partition.
+    /// Provides the callbacks that list connections, partitions and shadow topics.
     pub fn lists(&self, lists: Lists) {
         self.watched.list(lists);
     }
 
-    /// So the broker is asked as by a client; whether the console shows records.
+    /// Sets the client configuration with which the console queries the broker, and whether it may show records.
     #[cfg(feature = "console")]
     pub fn listens(&self, client: tailwater_client::Config, shows_messages: bool) {
         self.watched.listens(client, shows_messages);
     }
 
-    /// The broker stops: it is not ready any more.
+    /// Marks the broker as shutting down, so that it is no longer ready.
     pub fn stops(&self) {
         self.watched.stops();
     }
 }
 
 impl Admin {
-    /// Listens, and answers from now on: `/readyz` says that the broker is not ready yet.
-    /// `version` is told as the broker's, and `guard` says who is answered that is elsewhere.
+    /// Starts the server. `/readyz` reports that the broker is not ready until it is marked as serving. `version` is
+    /// reported as the broker's version, and `guard` authenticates remote clients.
     ///
     /// # Errors
-    /// The address cannot be listened on, or the thread not be started.
+    /// The address cannot be bound, or the thread cannot be spawned.
     pub fn start(listen: SocketAddr, version: &'static str, guard: Guard) -> io::Result<Self> {
         let listener = TcpListener::bind(listen)?;
         listener.set_nonblocking(true)?;
@@ -102,10 +101,10 @@ impl Admin {
             .name("admin".to_owned())
             .spawn(move || {
                 if let Err(error) = tailwater_shards::give_way_to_shards() {
-                    tracing::warn!("the admin thread does not give way to shards: {error}");
+                    tracing::warn!("cannot lower the priority of the admin thread: {error}");
                 }
                 if let Err(error) = runtime.block_on(serving) {
-                    tracing::error!("the admin listener ended: {error}");
+                    tracing::error!("admin API server failed: {error}");
                 }
             })?;
         Ok(Self {
@@ -116,12 +115,12 @@ impl Admin {
         })
     }
 
-    /// The address listened on, with its real port.
+    /// Returns the bound address, with the actual port.
     pub fn addr(&self) -> SocketAddr {
         self.addr
     }
 
-    /// By which it is told how the broker is.
+    /// Returns the handle for reporting the broker's state.
     pub fn status(&self) -> Status {
         Status {
             watched: Arc::clone(&self.watched),
@@ -130,11 +129,11 @@ impl Admin {
 }
 
 impl Drop for Admin {
-    /// Ends the listener, its connections and its thread.
+    /// Stops the listener, its connections and its thread.
     fn drop(&mut self) {
         self.stop.notify_one();
         if let Some(thread) = self.thread.take() {
-            // A panic there has been told by the panic itself.
+            // A panic on that thread has already been printed.
             drop(thread.join());
         }
     }

@@ -1,51 +1,48 @@
-//! The bounds of the listener, with their units, and what happens at them.
+//! Limits of the admin server, and the behaviour at each limit.
 
 use std::time::Duration;
 
-/// Connections served at once. When one more comes, the one that has done nothing for longest is
-/// closed: who is silent keeps nobody from asking.
+/// Maximum open connections. At the limit the longest-idle one is closed, so idle clients cannot lock others out.
 pub(crate) const CONNECTIONS_MAX: usize = 16;
 
-/// How long the head of a request may take to come, the first as any later one of its connection.
-/// Then the connection is closed.
+/// Time allowed for the headers of each request to arrive. The connection is closed after that.
 pub(crate) const HEAD_MAX: Duration = Duration::from_secs(1);
 
-/// How long a connection may last, whatever it does; then it is closed, in the middle of an answer
-/// too. A client that reads slowly holds an answer for no longer.
+/// Maximum lifetime of a connection. It is then closed even in mid-response, which limits how long a slow reader can
+/// hold a response in memory.
 pub(crate) const CONNECTION_MAX: Duration = Duration::from_secs(30);
 
-/// Bytes of a request that are buffered: a longer head is answered 431. A body is read by nobody,
-/// and ends its connection.
+/// Size of the request buffer. Longer headers get status 431. Request bodies are never read; sending one closes the
+/// connection.
 pub(crate) const REQUEST_BYTES_MAX: usize = 16 * 1024;
 
-/// Headers that a request may have; one with more is answered 431.
+/// Maximum headers per request. More get status 431.
 pub(crate) const HEADERS_MAX: usize = 64;
 
-/// Percentiles that one request may ask for; with more it is refused.
+/// Maximum percentiles per request. A request for more is rejected.
 pub(crate) const PERCENTILES_MAX: usize = 16;
 
-/// How far back it is known how long requests took.
+/// Retention of the latency history.
 pub(crate) const HISTORY_MAX: Duration = Duration::from_hours(1);
 
-/// In steps of this.
+/// Length of one history interval.
 pub(crate) const HISTORY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// What that may take. With more APIs and shards than fit, the hour is shorter: an interval takes some
-/// hundred bytes for each API and shard that was used.
+/// Memory limit of the latency history. An interval takes a few hundred bytes per active API and shard; at the limit
+/// the history covers less than an hour.
 pub(crate) const HISTORY_BYTES_MAX: usize = 8 << 20;
 
-/// The pause after an accept that failed (no descriptors left, say).
+/// Delay after a failed accept, for example when out of file descriptors.
 pub(crate) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// How often it is looked at how much the shards have worked.
+/// Interval at which shard activity is sampled.
 pub(crate) const WORK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A text of metrics is told to all who ask before it is this old: making one costs processor time
-/// that shards may want.
+/// Cache lifetime of the rendered metrics. Rendering takes CPU time that the shards may need.
 pub(crate) const METRICS_AGE_MAX: Duration = Duration::from_secs(1);
 
-/// A shard that has polled nothing in this many looks, one each [`WORK_INTERVAL`], stands still: each
-/// has something to do every second.
+/// Consecutive samples, one per [`WORK_INTERVAL`], in which a shard must have run no task before the broker is reported
+/// unhealthy. A healthy shard runs a task at least once a second.
 pub(crate) const LOOKS_STILL_MAX: u32 = 10;
 
 /// Consecutive samples in which a shard must have run no task before the broker reports that it is not ready. One is

@@ -1,8 +1,7 @@
-//! `/metrics`: Prometheus text, version 0.0.4.
+//! `/metrics` in the Prometheus text format, version 0.0.4.
 //!
-//! Bounded by what there is: a line for each counter and shard, and for each API that was asked for,
-//! stage that it passed and shard the lines of a histogram. Three lines for each topic of a shadow. No name
-//! comes from a client.
+//! The output size is bounded: one line per counter and shard, one histogram per used API, stage and shard, and three
+//! lines per shadow topic. Clients cannot add names or labels.
 
 use std::fmt::{self, Write};
 
@@ -12,25 +11,72 @@ use tailwater_wire::ApiKey;
 use crate::latency::name_of;
 use crate::watched::{Readiness, Serving, Watched};
 
-/// The `le` of histograms are the powers of two from this many nanoseconds, 1 us ...
+/// Exponent of the lowest histogram bucket (`le`): 2^10 ns, about 1 us. Bucket limits are powers of two.
 const LE_FIRST: u32 = 10;
 
-/// ... to this many, 17 s. Histograms of the broker are eight times as fine: `/v1/latency` has that.
+/// Exponent of the highest bucket: 2^34 ns, about 17 s. `/v1/latency` has eight times this resolution.
 const LE_LAST: u32 = 34;
 
-/// All that can be told now.
+/// A group of counters that is exported as one metric: the counter `NAME_VALUE` becomes `NAME_total{LABEL="VALUE"}`.
+struct CounterFamily {
+    name: &'static str,
+    label: &'static str,
+    help: &'static str,
+}
+
+impl CounterFamily {
+    /// Returns the label value of `counter`, if it belongs to this family.
+    fn label_value(&self, counter: Counter) -> Option<&'static str> {
+        counter.name().strip_prefix(self.name)?.strip_prefix('_')
+    }
+}
+
+const FAMILIES: [CounterFamily; 6] = [
+    CounterFamily {
+        name: "backpressure_waits",
+        label: "resource",
+        help: "Times that a request, response or WAL write waited for a limited resource.",
+    },
+    CounterFamily {
+        name: "requests_rejected",
+        label: "reason",
+        help: "Requests rejected because a resource was exhausted.",
+    },
+    CounterFamily {
+        name: "connections_rejected",
+        label: "reason",
+        help: "Connections rejected at a connection limit.",
+    },
+    CounterFamily {
+        name: "connections_closed",
+        label: "reason",
+        help: "Connections closed by the broker.",
+    },
+    CounterFamily {
+        name: "tls_handshakes",
+        label: "result",
+        help: "TLS handshakes.",
+    },
+    CounterFamily {
+        name: "authentications",
+        label: "result",
+        help: "SASL authentication attempts.",
+    },
+];
+
+/// Renders all metrics.
 pub(crate) fn text(watched: &Watched) -> String {
     let mut text = String::new();
-    // Writing to a string does not fail.
+    // Writing to a `String` cannot fail.
     let _written = write_all(&mut text, watched);
     text
 }
 
 fn write_all(out: &mut String, watched: &Watched) -> fmt::Result {
     let version = watched.version;
-    head(out, "tailwater_info", "gauge", "What runs.")?;
+    head(out, "tailwater_info", "gauge", "Build information.")?;
     writeln!(out, "tailwater_info{{version=\"{version}\"}} 1")?;
-    let help = "1 while clients are served.";
+    let help = "1 if the broker is ready to serve clients, otherwise 0.";
     head(out, "tailwater_ready", "gauge", help)?;
     let ready = u8::from(watched.readiness() == Readiness::Ready);
     writeln!(out, "tailwater_ready {ready}")?;
@@ -50,7 +96,7 @@ fn head(out: &mut String, name: &str, kind: &str, help: &str) -> fmt::Result {
     writeln!(out, "# TYPE {name} {kind}")
 }
 
-/// A metric with a line for each shard.
+/// Writes a metric with one sample per shard.
 fn by_shard<T: fmt::Display>(
     out: &mut String,
     serving: &Serving,
@@ -65,54 +111,70 @@ fn by_shard<T: fmt::Display>(
 }
 
 fn work(out: &mut String, serving: &Serving) -> fmt::Result {
-    let name = "tailwater_shard_work_seconds_total";
-    let help = "How long a shard has worked; to look on while nothing comes is no work.";
+    let name = "tailwater_shard_busy_seconds_total";
+    let help = "Total time the shard spent running tasks, in seconds. Excludes idle busy-polling.";
     let worked = |shard| serving.figures.work.of_shard(shard).as_secs_f64();
     by_shard(out, serving, (name, "counter", help), worked)?;
     let name = "tailwater_shard_utilisation_ratio";
-    let help = "The share of the last second that a shard worked.";
+    let help = "Fraction of the last second that the shard was busy.";
     let share = |shard| serving.utilisation(shard);
     by_shard(out, serving, (name, "gauge", help), share)
 }
 
-/// Of a broker that has a latency target.
+/// Writes the latency target metrics, if a target is configured.
 fn acknowledgements(out: &mut String, serving: &Serving) -> fmt::Result {
     let told = &serving.figures.acknowledgements;
     let Some(target) = told.target() else {
         return Ok(());
     };
     let name = "tailwater_latency_target_seconds";
-    let help = "What 999 of 1,000 durable acknowledgements are to take at most.";
+    let help = "Configured p99.9 latency target for durable acknowledgements, in seconds.";
     head(out, name, "gauge", help)?;
     writeln!(out, "{name} {}", target.as_secs_f64())?;
     let name = "tailwater_latency_error_budget_remaining_ratio";
-    let help = "What is left of the late acknowledgements that the last hour may have; below 0 there were more.";
+    let help = "Fraction of the last hour's budget for late acknowledgements that is unspent. Negative if overspent.";
     head(out, name, "gauge", help)?;
     writeln!(out, "{name} {}", serving.budget_remaining())?;
     let name = "tailwater_durable_acknowledgements_total";
-    let help = "Durable acknowledgements.";
+    let help = "Total durable acknowledgements.";
     let all = |shard| told.of_shard(shard).all;
     by_shard(out, serving, (name, "counter", help), all)?;
     let name = "tailwater_late_acknowledgements_total";
-    let help = "Of these, those that took longer than the target.";
+    let help = "Total durable acknowledgements that exceeded the latency target.";
     let late = |shard| told.of_shard(shard).late;
     by_shard(out, serving, (name, "counter", help), late)?;
-    let name = "tailwater_background_share_ratio";
-    let help = "What the background is left of the operations that it may have on the device.";
+    let name = "tailwater_background_io_limit_ratio";
+    let help = "Current background I/O limit as a fraction of its maximum. Below 1 while throttled to meet the latency target.";
     let share = |shard| f64::from(told.share(shard)) / f64::from(FULL_SHARE);
     by_shard(out, serving, (name, "gauge", help), share)
 }
 
 fn counters(out: &mut String, serving: &Serving) -> fmt::Result {
     for counter in Counter::ALL {
+        if FAMILIES.iter().any(|family| family.label_value(*counter).is_some()) {
+            continue;
+        }
         let name = format!("tailwater_{}_total", counter.name());
         let count = |shard| serving.figures.counters.of_shard(shard, *counter);
         by_shard(out, serving, (&name, "counter", counter.help()), count)?;
     }
+    for family in &FAMILIES {
+        let (name, label) = (format!("tailwater_{}_total", family.name), family.label);
+        head(out, &name, "counter", family.help)?;
+        for counter in Counter::ALL {
+            let Some(value) = family.label_value(*counter) else {
+                continue;
+            };
+            for shard in serving.shards() {
+                let count = serving.figures.counters.of_shard(shard, *counter);
+                writeln!(out, "{name}{{{label}=\"{value}\",shard=\"{}\"}} {count}", shard.0)?;
+            }
+        }
+    }
     Ok(())
 }
 
-/// A figure that is not known has no line.
+/// Writes the shadow topic metrics, omitting values that are not known yet.
 fn shadows(out: &mut String, watched: &Watched) -> fmt::Result {
     let topics = watched
         .lists()
@@ -123,16 +185,16 @@ fn shadows(out: &mut String, watched: &Watched) -> fmt::Result {
     }
     for (figure, help) in [
         (
-            "behind_records",
-            "Offsets that the source has and its shadow has not.",
+            "lag_records",
+            "Number of offsets by which the shadow topic lags behind its source.",
         ),
         (
-            "behind_seconds",
-            "The age of the newest record of a shadow that is behind, or how long its source has been silent.",
+            "lag_seconds",
+            "Age of the newest copied record while the shadow topic lags, or time since the source last responded, in seconds.",
         ),
         (
             "stalled",
-            "1 while something keeps a topic from being copied: `tailwater shadow status` says what.",
+            "1 if an error prevents the topic from being copied. See `tailwater shadow status` for the error.",
         ),
     ] {
         let name = format!("tailwater_shadow_{figure}");
@@ -151,7 +213,7 @@ fn label_value(text: &str) -> String {
     escaped.replace(char::is_control, "?")
 }
 
-/// What each shard has recorded, API by API.
+/// Returns the latency histograms of each API and shard.
 fn each_kind(
     serving: &Serving,
 ) -> impl Iterator<Item = (ApiKey, ShardId, tailwater_shards::Snapshot)> {
@@ -166,7 +228,7 @@ fn each_kind(
 
 fn requests(out: &mut String, serving: &Serving) -> fmt::Result {
     let name = "tailwater_request_seconds";
-    let help = "How long requests took, from their first bytes until their answers were given to the socket.";
+    let help = "Request latency in seconds, from the first byte received until the response is written to the socket.";
     head(out, name, "histogram", help)?;
     for (api, shard, of_kind) in each_kind(serving) {
         let labels = format!("api=\"{}\",shard=\"{}\"", name_of(api), shard.0);
@@ -177,7 +239,7 @@ fn requests(out: &mut String, serving: &Serving) -> fmt::Result {
 
 fn stages(out: &mut String, serving: &Serving) -> fmt::Result {
     let name = "tailwater_request_stage_seconds";
-    let help = "How long requests were in each stage of their way.";
+    let help = "Time that requests spent in each processing stage, in seconds.";
     head(out, name, "histogram", help)?;
     for (api, shard, of_kind) in each_kind(serving) {
         for stage in Stage::ALL {

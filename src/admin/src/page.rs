@@ -1,4 +1,4 @@
-//! The console: a page of three files that asks the paths of this listener, and what it draws of them.
+//! The web console: its three static files, and the JSON endpoints that feed its charts.
 
 use axum::extract::{RawQuery, State};
 use axum::http::{StatusCode, header};
@@ -14,7 +14,7 @@ const PAGE: &str = include_str!("../page/index.html");
 const STYLE: &str = include_str!("../page/page.css");
 const SCRIPT: &str = include_str!("../page/page.js");
 
-/// Nothing but this page's own files is run or loaded, and nobody frames it.
+/// Content security policy: only the console's own files are loaded or run, and framing is forbidden.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self' 'unsafe-inline'; connect-src 'self'; frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
 
 fn file(kind: &'static str, text: &'static str) -> Response {
@@ -39,23 +39,23 @@ pub(crate) async fn script() -> Response {
     file("text/javascript; charset=utf-8", SCRIPT)
 }
 
-/// `/v1/shards`: how busy each is.
+/// Builds the response for `/v1/shards`: utilisation and stalls per shard.
 pub(crate) fn shards(watched: &Watched) -> Option<Value> {
     let serving = watched.serving()?;
     let [stalls, _] = EVENTS;
     let shards = serving.shards().map(|shard| {
         json!({
             "shard": shard.0,
-            "busy": serving.utilisation(shard),
+            "busy_ratio": serving.utilisation(shard),
             "stalls": serving.figures.counters.of_shard(shard, stalls),
         })
     });
     let target = serving.figures.acknowledgements.target();
     let budget = target.map(|_| serving.budget_remaining());
-    Some(json!({"shards": shards.collect::<Vec<_>>(), "budget": budget}))
+    Some(json!({"shards": shards.collect::<Vec<_>>(), "error_budget_remaining": budget}))
 }
 
-/// `/v1/history?api=Produce`: the last hour in intervals, each with the buckets of its histogram.
+/// Handles `/v1/history?api=Produce`: the histogram buckets of each interval in the last hour.
 pub(crate) async fn history(
     State(watched): State<Arc<Watched>>,
     RawQuery(query): RawQuery,
@@ -75,8 +75,8 @@ pub(crate) async fn history(
         let events = EVENTS.iter().zip(interval.events);
         let events = events.map(|(event, count)| (event.name().to_owned(), json!(count)));
         json!({
-            "ago": interval.ago.as_secs(),
-            "seconds": interval.lasted.as_secs(),
+            "age_s": interval.ago.as_secs(),
+            "duration_s": interval.lasted.as_secs(),
             "buckets": interval.requests.buckets().collect::<Vec<_>>(),
             "events": events.collect::<serde_json::Map<_, _>>(),
         })
@@ -86,7 +86,7 @@ pub(crate) async fn history(
     axum_json(&answer)
 }
 
-/// JSON as all paths of this listener have it.
+/// Builds a pretty-printed JSON response.
 pub(crate) fn axum_json(answer: &Value) -> Response {
     (
         [(header::CONTENT_TYPE, "application/json")],

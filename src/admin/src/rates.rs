@@ -1,5 +1,5 @@
-//! `/v1/connections` and `/v1/partitions`: what went through each in the second that the answer takes, and how
-//! many of the slowest requests of the last minutes were its own.
+//! `/v1/connections` and `/v1/partitions`: throughput measured over one second, and the number of recent slow requests
+//! attributed to each connection or partition.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,10 +9,10 @@ use serde_json::{Map, Value, json};
 use crate::slow;
 use crate::watched::{Lists, Watched};
 
-/// How long is counted: the answer takes as long.
+/// Length of the measurement, which delays the response by the same time.
 const COUNTED: Duration = Duration::from_secs(1);
 
-/// What is told of.
+/// The kind of object whose rates are reported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Of {
     Connections,
@@ -27,7 +27,7 @@ impl Of {
         }
     }
 
-    /// The field that names one.
+    /// Returns the name of the field that identifies an object.
     fn key(self) -> &'static str {
         match self {
             Self::Connections => "peer",
@@ -35,19 +35,19 @@ impl Of {
         }
     }
 
-    /// The fields that only grow.
+    /// Returns the names of the fields that are monotonic counters.
     fn counts(self) -> &'static [&'static str] {
         match self {
-            Self::Connections => &["requests", "received", "sent"],
-            Self::Partitions => &["records", "appended", "read"],
+            Self::Connections => &["requests", "bytes_received", "bytes_sent"],
+            Self::Partitions => &["records", "bytes_in", "bytes_out"],
         }
     }
 
-    /// What names it in a slow request, there and here.
+    /// Returns the fields that join slow requests to objects: the slow request's field, then the object's.
     fn in_slow(self) -> (&'static str, &'static str) {
         match self {
             Self::Connections => ("client", "client"),
-            Self::Partitions => ("about", "partition"),
+            Self::Partitions => ("partition", "partition"),
         }
     }
 
@@ -59,7 +59,7 @@ impl Of {
     }
 }
 
-/// The answer, once the broker serves. Blocks for a second.
+/// Builds the response, or returns `None` during startup. Blocks for one second.
 pub(crate) fn answer(watched: &Watched, of: Of) -> Option<Value> {
     let (lists, serving) = (watched.lists()?, watched.serving()?);
     let before = of.list(lists);
@@ -81,18 +81,18 @@ fn told(of: Of, before: &[Value], mut now: Vec<Value>, slowest: &Value) -> Vec<V
                 .saturating_sub(earlier[*name].as_u64()?);
             Some(((*name).to_owned(), json!(grown)))
         };
-        // Of one that came meanwhile nothing is known yet.
+        // An object that appeared during the measurement has no rates yet.
         let a_second: Map<String, Value> = of.counts().iter().filter_map(count).collect();
-        // They come with the slowest first.
+        // The list is sorted slowest first.
         let own: Vec<&Value> = slowest
             .iter()
             .filter(|slow| slow[in_slow] == one[here])
             .collect();
-        one["slow"] = own.len().into();
-        one["worst"] = own
+        one["slow_requests"] = own.len().into();
+        one["max_duration_ns"] = own
             .first()
-            .map_or(Value::Null, |worst| worst["took"].clone());
-        one["a_second"] = a_second.into();
+            .map_or(Value::Null, |worst| worst["duration_ns"].clone());
+        one["per_second"] = a_second.into();
     }
     now
 }
@@ -103,21 +103,21 @@ mod tests {
 
     #[test]
     fn what_grew_is_told_with_what_was_slow() {
-        let at = |records: u64| json!({"partition": "t-0", "records": records, "appended": 10 * records, "read": 7});
-        let slowest = json!([{"about": "t-0", "took": 9}, {"about": "u-0", "took": 8}, {"about": "t-0", "took": 5}]);
+        let at = |records: u64| json!({"partition": "t-0", "records": records, "bytes_in": 10 * records, "bytes_out": 7});
+        let slowest = json!([{"partition": "t-0", "duration_ns": 9}, {"partition": "u-0", "duration_ns": 8}, {"partition": "t-0", "duration_ns": 5}]);
         let now = vec![at(25), json!({"partition": "new-0", "records": 4})];
         let told = told(Of::Partitions, &[at(20)], now, &slowest);
         assert_eq!(
-            told[0]["a_second"],
-            json!({"records": 5, "appended": 50, "read": 0})
+            told[0]["per_second"],
+            json!({"records": 5, "bytes_in": 50, "bytes_out": 0})
         );
         assert_eq!(
-            (&told[0]["slow"], &told[0]["worst"]),
+            (&told[0]["slow_requests"], &told[0]["max_duration_ns"]),
             (&json!(2), &json!(9))
         );
-        assert_eq!(told[1]["a_second"], json!({}), "it has just come");
+        assert_eq!(told[1]["per_second"], json!({}), "a new partition has no rates");
         assert_eq!(
-            (&told[1]["slow"], &told[1]["worst"]),
+            (&told[1]["slow_requests"], &told[1]["max_duration_ns"]),
             (&json!(0), &Value::Null)
         );
     }

@@ -1,5 +1,5 @@
-//! `/v1/slow`: the slowest requests of this minute and the last, each with its stages, its client and the
-//! partition that it was about; and those of clients that want theirs explained.
+//! `/v1/slow`: the slowest requests of the current and the previous minute, with their stages, client and partition.
+//! Also lists the requests of clients that use `produce --explain`.
 
 use serde_json::{Map, Value, json};
 use tailwater_shards::{ShardId, Slow, Stage};
@@ -9,7 +9,7 @@ use crate::history::kind_of;
 use crate::latency::name_of;
 use crate::watched::Serving;
 
-/// The answer.
+/// Builds the JSON response.
 pub(crate) fn answer(serving: &Serving) -> Value {
     let (mut slowest, mut explained) = (Vec::new(), Vec::new());
     for shard in serving.shards() {
@@ -36,9 +36,9 @@ fn row(shard: ShardId, slow: &Slow) -> Value {
         "api": api.map(name_of),
         "shard": shard.0,
         "client": &*slow.client,
-        "about": slow.about,
-        "ended_ms": slow.ended_ms,
-        "took": slow.times.total(),
+        "partition": slow.about,
+        "end_time_ms": slow.ended_ms,
+        "duration_ns": slow.times.total(),
         "stages": stages,
     })
 }

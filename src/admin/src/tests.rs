@@ -1,4 +1,4 @@
-//! Over real sockets; the figures are those of a simulated process.
+//! Tests of the admin API over real sockets, with metrics from a simulated process.
 
 use std::cell::{Cell, RefCell};
 use std::io::{ErrorKind, Read, Write};
@@ -20,7 +20,7 @@ use crate::{Admin, Guard, Status};
 
 const PRODUCE: usize = ApiKey::Produce as usize;
 
-/// Two shards: a hundred produces of 102 us on the first, one of 50 ms on the second.
+/// Returns metrics of two shards: 100 produce requests of 102 us on the first, one of 50 ms on the second.
 fn figures_of_two() -> Figures {
     let mut simulation = Simulation::new(1);
     let seen = Rc::new(RefCell::new(None));
@@ -44,10 +44,10 @@ fn figures_of_two() -> Figures {
     });
     simulation.run(tailwater_shards::sleep(Duration::from_secs(1)));
     let figures = seen.borrow_mut().take();
-    figures.expect("it was started")
+    figures.expect("the shard has started")
 }
 
-/// A broker of one shard, and who records so many produces there.
+/// Returns the state of a one-shard broker, and a function that records a given number of produce requests on it.
 pub(crate) fn serving_with() -> (Watched, impl Fn(u64)) {
     let simulation = Rc::new(RefCell::new(Simulation::new(1)));
     let (todo, done) = (Rc::new(Cell::new(0)), Rc::new(RefCell::new(None)));
@@ -67,7 +67,7 @@ pub(crate) fn serving_with() -> (Watched, impl Fn(u64)) {
     let run = move || simulation.borrow_mut().run_for(Duration::from_millis(10));
     run();
     let watched = Watched::new("1");
-    watched.serves(done.borrow_mut().take().expect("it was started"));
+    watched.serves(done.borrow_mut().take().expect("the shard has started"));
     let record = move |count| {
         todo.set(count);
         run();
@@ -88,13 +88,13 @@ fn serving() -> (Admin, Status) {
 }
 
 fn connected(admin: &Admin) -> TcpStream {
-    let stream = TcpStream::connect(admin.addr()).expect("it listens");
+    let stream = TcpStream::connect(admin.addr()).expect("connect");
     let patience = Some(Duration::from_secs(60));
     stream.set_read_timeout(patience).expect("a socket");
     stream
 }
 
-/// All that comes until the connection ends. A reset ends it too.
+/// Reads until the connection is closed or reset.
 fn rest(mut stream: TcpStream) -> String {
     let mut all = Vec::new();
     let mut piece = [0; 4096];
@@ -109,11 +109,11 @@ fn rest(mut stream: TcpStream) -> String {
     String::from_utf8(all).expect("text")
 }
 
-/// The status and body of an answer.
+/// Sends a GET request and returns the response's status and body.
 fn get(admin: &Admin, path: &str) -> (u16, String) {
     let mut stream = connected(admin);
     let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).expect("it reads");
+    stream.write_all(request.as_bytes()).expect("write the request");
     taken_apart(&rest(stream))
 }
 
@@ -149,27 +149,30 @@ fn metrics_tell_counters_and_histograms_of_each_shard() {
     for line in [
         "tailwater_info{version=\"1.2.3\"} 1",
         "tailwater_ready 1",
-        "tailwater_commits_total{shard=\"0\"} 7",
-        "tailwater_commits_total{shard=\"1\"} 0",
-        "tailwater_closed_bad_request_total{shard=\"1\"} 1",
+        "tailwater_wal_writes_total{shard=\"0\"} 7",
+        "tailwater_wal_writes_total{shard=\"1\"} 0",
+        "tailwater_connections_closed_total{reason=\"bad_request\",shard=\"1\"} 1",
+        "tailwater_connections_closed_total{reason=\"idle\",shard=\"1\"} 0",
+        "tailwater_authentications_total{result=\"failure\",shard=\"0\"} 0",
+        "tailwater_backpressure_waits_total{resource=\"wal_space\",shard=\"0\"} 0",
         "# TYPE tailwater_request_seconds histogram",
         "tailwater_request_seconds_bucket{api=\"Produce\",shard=\"0\",le=\"0.000065536\"} 0",
         "tailwater_request_seconds_bucket{api=\"Produce\",shard=\"0\",le=\"0.000131072\"} 100",
         "tailwater_request_seconds_count{api=\"Produce\",shard=\"1\"} 1",
         "tailwater_request_seconds_sum{api=\"Produce\",shard=\"1\"} 0.05",
-        "tailwater_request_stage_seconds_count{api=\"Produce\",stage=\"check\",shard=\"0\"} 100",
+        "tailwater_request_stage_seconds_count{api=\"Produce\",stage=\"validate\",shard=\"0\"} 100",
         "tailwater_shard_utilisation_ratio{shard=\"1\"} 0",
-        "tailwater_shard_work_seconds_total{shard=\"0\"} 0",
+        "tailwater_shard_busy_seconds_total{shard=\"0\"} 0",
     ] {
         let found = text.lines().any(|told| told == line);
         assert!(found, "{line}\nis not in\n{text}");
     }
-    assert!(!text.contains("api=\"Fetch\""), "nobody fetched");
-    assert!(!text.contains("stage=\"mesh\""), "nothing crossed");
+    assert!(!text.contains("api=\"Fetch\""), "unused APIs are omitted");
+    assert!(!text.contains("stage=\"cross_shard\""), "unused stages are omitted");
     assert_well_formed(&text);
 }
 
-/// Every sample has a type, no series stands twice, and no bucket holds less than the one before.
+/// Asserts that every sample has a type, that no series is duplicated and that histogram buckets are cumulative.
 fn assert_well_formed(text: &str) {
     let mut typed: Vec<&str> = Vec::new();
     let mut seen = std::collections::BTreeSet::new();
@@ -184,7 +187,7 @@ fn assert_well_formed(text: &str) {
         }
         let (series, value) = line.rsplit_once(' ').expect("a series and a value");
         value.parse::<f64>().expect("a number");
-        assert!(seen.insert(series), "{series} stands twice");
+        assert!(seen.insert(series), "duplicate series {series}");
         let name = series.split('{').next().expect("a name");
         assert!(typed.iter().any(|known| name.starts_with(known)), "{name}");
         if let Some((of, _)) = series.split_once(",le=") {
@@ -206,10 +209,10 @@ fn a_percentile_is_told_with_its_stages() {
     let both = asked("?api=Produce&percentile=50,99.9");
     assert_eq!(both["apis"][0]["requests"], 101);
     let rows = &both["apis"][0]["percentiles"];
-    assert_eq!(rows[0]["stages"]["check"], 2_000);
-    assert_eq!(rows[0]["stages"]["sync"], 100_000);
+    assert_eq!(rows[0]["stages"]["validate"], 2_000);
+    assert_eq!(rows[0]["stages"]["wal_fsync"], 100_000);
     assert_eq!(rows[1]["percentile"], 99.9);
-    assert_eq!(rows[1]["stages"]["sync"], 50_000_000);
+    assert_eq!(rows[1]["stages"]["wal_fsync"], 50_000_000);
     assert_eq!(rows[1]["requests"], 1);
     let first = asked("?shard=0");
     assert_eq!(first["apis"][0]["requests"], 100);
@@ -248,14 +251,14 @@ fn a_request_that_is_too_large_is_refused_before_it_is_all_there() {
     let admin = started();
     let mut long = connected(&admin);
     let head = format!("GET /{}", "x".repeat(4 * REQUEST_BYTES_MAX));
-    // The connection may end before all of it is taken.
+    // The server may close the connection before the write completes.
     let _taken = long.write_all(head.as_bytes());
     let answer = rest(long);
     assert!(answer.is_empty() || !answer.contains(" 200 "), "{answer}");
     let mut many = connected(&admin);
     let headers: String = (0..=HEADERS_MAX).map(|n| format!("a{n}: b\r\n")).collect();
     let head = format!("GET /healthz HTTP/1.1\r\n{headers}\r\n");
-    many.write_all(head.as_bytes()).expect("it reads");
+    many.write_all(head.as_bytes()).expect("write the request");
     assert_eq!(taken_apart(&rest(many)).0, 431);
     assert_eq!(get(&admin, "/healthz").0, 200);
 }
@@ -265,7 +268,7 @@ fn a_body_is_read_by_nobody_and_ends_its_connection() {
     let admin = started();
     let mut stream = connected(&admin);
     let head = "GET /healthz HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1000000000\r\n\r\n";
-    stream.write_all(head.as_bytes()).expect("it reads");
+    stream.write_all(head.as_bytes()).expect("write the request");
     assert_eq!(taken_apart(&rest(stream)).0, 200);
 }
 
@@ -281,7 +284,7 @@ fn silent_connections_make_way_for_whoever_asks_and_end_soon_by_themselves() {
     }
     assert!(
         began.elapsed() < CONNECTION_MAX,
-        "nobody's end was waited for"
+        "requests must not wait for idle connections to expire"
     );
     for stream in silent {
         let told = rest(stream);
@@ -293,10 +296,10 @@ fn silent_connections_make_way_for_whoever_asks_and_end_soon_by_themselves() {
 fn an_address_that_is_taken_is_refused_and_one_given_up_is_free() {
     let admin = started();
     let addr = admin.addr();
-    let refused = Admin::start(addr, "1.2.3", Guard::default()).expect_err("it is taken");
+    let refused = Admin::start(addr, "1.2.3", Guard::default()).expect_err("the address is in use");
     assert_eq!(refused.kind(), ErrorKind::AddrInUse);
     drop(admin);
-    assert!(TcpStream::connect(addr).is_err(), "nobody listens");
+    assert!(TcpStream::connect(addr).is_err(), "the listener is closed");
 }
 
 #[test]
@@ -305,17 +308,17 @@ fn the_slowest_requests_are_told_with_their_clients() {
     let (code, text) = get(&admin, "/v1/slow");
     let told: serde_json::Value = serde_json::from_str(&text).expect("JSON");
     let [slow] = told["slowest"].as_array().expect("a list").as_slice() else {
-        panic!("one was slow: {text}");
+        panic!("expected one slow request: {text}");
     };
     assert_eq!(
-        (code, &slow["shard"], &slow["took"]),
+        (code, &slow["shard"], &slow["duration_ns"]),
         (200, &1.into(), &50_000_000.into())
     );
     assert_eq!(
-        (&slow["client"], &slow["about"]),
+        (&slow["client"], &slow["partition"]),
         (&"slow one".into(), &"t-3".into())
     );
-    assert_eq!(slow["stages"]["sync"], 50_000_000);
+    assert_eq!(slow["stages"]["wal_fsync"], 50_000_000);
 }
 
 #[test]
@@ -324,7 +327,7 @@ fn a_page_of_somebody_else_is_told_nothing_by_a_listener_for_this_machine() {
     let of_host = |host: &str| {
         let mut stream = connected(&admin);
         let request = format!("GET /v1/slow HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
-        stream.write_all(request.as_bytes()).expect("it reads");
+        stream.write_all(request.as_bytes()).expect("write the request");
         taken_apart(&rest(stream)).0
     };
     for own in ["localhost", "localhost:9644", "127.0.0.1:1", "[::1]:9644"] {

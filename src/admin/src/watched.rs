@@ -1,4 +1,4 @@
-//! How the broker is, as it was last told or seen.
+//! The broker's state as last reported to, or sampled by, the admin server.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Mutex, OnceLock, PoisonError};
@@ -16,7 +16,7 @@ use crate::history::History;
 use crate::limits::{LOOKS_STILL_MAX, METRICS_AGE_MAX, STALLED_SAMPLES_NOT_READY};
 use crate::metrics;
 
-/// Shared by the listener's thread and those who tell it.
+/// State shared between the admin thread and the broker's startup and shutdown code.
 #[derive(Debug)]
 pub(crate) struct Watched {
     pub(crate) version: &'static str,
@@ -25,17 +25,18 @@ pub(crate) struct Watched {
     cluster: OnceLock<Cluster>,
     lists: OnceLock<Lists>,
     stops: AtomicBool,
-    /// The text of metrics that was made last, and when.
+    /// The cached metrics text and the time it was rendered.
     told: Mutex<Option<(Instant, Bytes)>>,
 }
 
-/// Tells of a broker's connections and partitions, each an object. Called on a thread that may wait.
+/// Callbacks that list the broker's connections, partitions and shadow topics as JSON objects. They are called on a
+/// thread that may block.
 pub struct Lists {
-    /// `peer`, `client`, `requests`, `received`, `sent` and what else there is to tell.
+    /// Lists connections, with at least `peer`, `client`, `requests`, `bytes_received` and `bytes_sent`.
     pub connections: Box<dyn Fn() -> Vec<Value> + Send + Sync>,
-    /// `partition`, `records`, `appended`, `read` and what else there is to tell.
+    /// Lists partitions, with at least `partition`, `records`, `bytes_in` and `bytes_out`.
     pub partitions: Box<dyn Fn() -> Vec<Value> + Send + Sync>,
-    /// Topics that are to be copied: `topic`, `behind_records`, `behind_seconds`, `stalled`. It does not wait.
+    /// Lists shadow topics, with `topic`, `lag_records`, `lag_seconds` and `stalled`. Must not block.
     pub shadows: Box<dyn Fn() -> Vec<Value> + Send + Sync>,
 }
 
@@ -45,21 +46,21 @@ impl std::fmt::Debug for Lists {
     }
 }
 
-/// Of a broker that serves.
+/// State that exists once the broker is serving clients.
 #[derive(Debug)]
 pub(crate) struct Serving {
     pub(crate) figures: Figures,
-    /// Of its requests.
+    /// Request latency history.
     pub(crate) history: History,
-    /// For each shard, the share of the last second that it worked, in millionths.
+    /// Per shard, the busy fraction of the last second, in millionths.
     utilisation: Box<[AtomicU64]>,
-    /// For each shard, the looks since it has polled a task.
+    /// Per shard, the number of samples since it last polled a task.
     looks_still: Box<[AtomicU32]>,
-    /// What is left of the error budget, as the bits of a float.
+    /// The remaining error budget, as the bits of an `f64`.
     budget: AtomicU64,
 }
 
-/// Whether clients are served.
+/// The state that `/readyz` reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Readiness {
     Starting,
@@ -82,10 +83,10 @@ impl Watched {
         }
     }
 
-    /// The text of metrics: the one that was made last, if that is not long ago. It is the same bytes
-    /// for all who ask, so that slow readers of it hold it once.
+    /// Returns the metrics text, from the cache if it is fresh. All callers share one buffer, so slow readers do not
+    /// multiply its memory.
     pub(crate) fn metrics(&self, now: Instant) -> Bytes {
-        // Whoever panicked with it left the last text.
+        // A poisoned lock still holds a valid cached text.
         let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
         let fresh = told.as_ref().filter(|(at, _)| now < *at + METRICS_AGE_MAX);
         if let Some((_, text)) = fresh {
@@ -96,35 +97,35 @@ impl Watched {
         text
     }
 
-    /// The broker as its clients see it, once it serves.
+    /// Returns the console's view of the broker, or `None` during startup.
     #[cfg(feature = "console")]
     pub(crate) fn cluster(&self) -> Option<&Cluster> {
         self.cluster.get()
     }
 
-    /// Clients are answered there.
+    /// Sets the client configuration with which the console queries the broker.
     #[cfg(feature = "console")]
     pub(crate) fn listens(&self, client: tailwater_client::Config, shows_messages: bool) {
         let _first = self.cluster.set(Cluster::new(client, shows_messages));
     }
 
-    /// Who tells of connections and partitions, once the broker serves.
+    /// Returns the listing callbacks, or `None` during startup.
     pub(crate) fn lists(&self) -> Option<&Lists> {
         self.lists.get()
     }
 
-    /// These tell of them.
+    /// Sets the listing callbacks.
     pub(crate) fn list(&self, lists: Lists) {
         let _first = self.lists.set(lists);
     }
 
-    /// What was told before is not true any more.
+    /// Discards the cached metrics text.
     fn is_otherwise(&self) {
         let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
         *told = None;
     }
 
-    /// A shard that has stood still for seconds, if there is one.
+    /// Returns a shard that has been stalled long enough for the broker to be unhealthy.
     pub(crate) fn still(&self) -> Option<ShardId> {
         self.stalled_for(LOOKS_STILL_MAX)
     }
@@ -140,7 +141,7 @@ impl Watched {
     pub(crate) fn serves(&self, figures: Figures) {
         let shards = figures.latencies.shards();
         let utilisation = (0..shards).map(|_| AtomicU64::new(0)).collect();
-        // Said twice it stays as it was said first.
+        // Only the first call has an effect.
         let _first = self.serving.set(Serving {
             figures,
             history: History::default(),
@@ -166,7 +167,7 @@ impl Watched {
         }
     }
 
-    /// What the shards write down, once they serve.
+    /// Returns the shards' metrics and derived state, or `None` during startup.
     pub(crate) fn serving(&self) -> Option<&Serving> {
         self.serving.get()
     }
@@ -177,20 +178,19 @@ impl Serving {
         (0..self.figures.latencies.shards()).map(ShardId)
     }
 
-    /// Between 0 and 1.
+    /// Returns the fraction of the last second that the shard was busy, from 0 to 1.
     pub(crate) fn utilisation(&self, shard: ShardId) -> f64 {
         let cell = self.utilisation.get(usize::from(shard.0));
         cell.map_or(0.0, |cell| cell.load(Ordering::Relaxed) as f64 / 1e6)
     }
 
-    /// At most 1; below 0 when more was spent than there is.
+    /// Returns the unspent fraction of the error budget: at most 1, and negative if overspent.
     pub(crate) fn budget_remaining(&self) -> f64 {
         f64::from_bits(self.budget.load(Ordering::Relaxed))
     }
 }
 
-/// Looks from time to time at how much the shards have worked since, and what they have kept of a
-/// latency target.
+/// Periodic sampler of shard utilisation, stalls and the latency error budget.
 #[derive(Debug, Default)]
 pub(crate) struct WorkSampler {
     last: Option<(Instant, Vec<Duration>)>,
@@ -233,7 +233,7 @@ impl WorkSampler {
     }
 }
 
-/// The looks since a shard has moved, after one more that saw `now` where the last saw `then`.
+/// Updates the count of consecutive samples without progress, given the shard's current and previous heartbeat.
 fn looks_still(now: u64, then: u64, before: u32) -> u32 {
     match now == then {
         true => before.saturating_add(1),
@@ -254,12 +254,12 @@ mod tests {
         simulation.boot(1, move |_| {
             let told = told.clone();
             async move {
-                // Whoever waits for it is there.
+                // The receiver outlives the simulation.
                 let _sent = told.send(tailwater_shards::figures());
             }
         });
         simulation.run(tailwater_shards::sleep(Duration::from_secs(1)));
-        watched.serves(given.recv().expect("it was started"));
+        watched.serves(given.recv().expect("the shard has started"));
         watched
     }
 
@@ -291,11 +291,11 @@ mod tests {
     fn a_shard_that_does_not_beat_is_told_after_some_looks() {
         let watched = watched();
         let mut sampler = WorkSampler::default();
-        // The first has nothing to compare with.
+        // The first sample has no predecessor to compare with.
         (0..LOOKS_STILL_MAX).for_each(|_| sampler.look(&watched));
         assert_eq!(watched.still(), None);
         sampler.look(&watched);
         assert_eq!(watched.still(), Some(ShardId(0)));
-        assert_eq!(looks_still(8, 7, 12), 0, "it has moved");
+        assert_eq!(looks_still(8, 7, 12), 0, "progress resets the count");
     }
 }

@@ -1,5 +1,5 @@
-//! The command line: `serve`, `shadow`, `config --example`, `verify DIR`, `doctor`. The flags of `serve`, which
-//! `doctor` takes too, are made from the table in `settings`.
+//! Command-line parsing for `serve`, `shadow`, `config --example`, `verify DIR` and `doctor`. The flags of `serve`,
+//! which `doctor` also accepts, are generated from the key table in `settings`.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -9,26 +9,26 @@ use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use crate::settings::{CommandLine, KEYS, Key, SWITCH};
 use crate::version::version;
 
-/// What the user asked for.
+/// The parsed command.
 #[derive(Debug)]
 pub(crate) enum Action {
     /// Run the broker.
     Serve {
-        /// How.
+        /// The broker's settings.
         line: CommandLine,
-        /// To try things on.
+        /// Whether to use a temporary data directory with demo data.
         playground: bool,
-        /// With an authority and an administrator of its own.
+        /// Whether to generate a CA and an admin user, and require TLS and SASL.
         secure: bool,
     },
-    /// Run the broker, and have it copy topics of another cluster.
+    /// Run the broker and copy topics from another cluster.
     #[cfg(feature = "tools")]
     Shadow {
-        /// As of `serve`.
+        /// The broker's settings.
         line: CommandLine,
-        /// As of `serve`.
+        /// Whether `--secure` was given.
         secure: bool,
-        /// What is copied.
+        /// The source cluster and the topics to copy.
         source: Box<crate::commands::Source>,
     },
     /// Print the commented configuration file.
@@ -37,26 +37,26 @@ pub(crate) enum Action {
     Verify {
         /// The data directory.
         dir: PathBuf,
-        /// Its write-ahead log, when that has a directory of its own.
+        /// The WAL directory, if it is outside the data directory.
         wal_dir: Option<PathBuf>,
     },
-    /// Look at what a broker started so would depend on.
+    /// Check the host against the given broker settings.
     Doctor {
-        /// As of `serve`.
+        /// The broker's settings.
         line: CommandLine,
-        /// As of `serve`.
+        /// Whether `--secure` was given.
         secure: bool,
-        /// For programs.
+        /// Whether to print JSON.
         json: bool,
-        /// By which to ask the running broker about its users.
+        /// A client properties file for querying the running broker's SCRAM credentials.
         client: Option<PathBuf>,
     },
-    /// Speak to a running cluster.
+    /// Run a client command against a cluster.
     #[cfg(feature = "tools")]
     Ask(Box<crate::commands::Command>),
 }
 
-/// Reads the arguments; clap answers `--help`, `--version` and nonsense itself.
+/// Parses the arguments. `--help`, `--version` and usage errors are returned as clap errors.
 pub(crate) fn parse(arguments: impl Iterator<Item = OsString>) -> Result<Action, clap::Error> {
     let matches = command().try_get_matches_from(arguments)?;
     Ok(match matches.subcommand() {
@@ -92,14 +92,14 @@ pub(crate) fn parse(arguments: impl Iterator<Item = OsString>) -> Result<Action,
             Action::Ask(Box::new(command))
         }
         #[cfg(not(feature = "tools"))]
-        Some((other, _)) => unreachable!("clap knows no {other}"),
+        Some((other, _)) => unreachable!("clap accepted the unknown subcommand {other}"),
         None => unreachable!("clap requires a subcommand"),
     })
 }
 
 pub(crate) fn command() -> Command {
     let command = Command::new("tailwater")
-        .about("A Kafka-compatible broker whose tail latency can be promised.")
+        .about("A Kafka-compatible broker with predictable tail latency")
         .version(version())
         .subcommand_required(true)
         .arg_required_else_help(true)
@@ -107,7 +107,7 @@ pub(crate) fn command() -> Command {
         .subcommand(doctor())
         .subcommand(
             Command::new("config")
-                .about("Print a commented configuration file with every key at its default")
+                .about("Print an example configuration file with all keys and their defaults")
                 .arg(
                     Arg::new("example")
                         .long("example")
@@ -118,7 +118,7 @@ pub(crate) fn command() -> Command {
         )
         .subcommand(
             Command::new("verify")
-                .about("Check every checksum, chain and index of a data directory, offline")
+                .about("Verify the checksums, WAL and indexes of a data directory offline")
                 .arg(
                     Arg::new("dir")
                         .required(true)
@@ -129,7 +129,7 @@ pub(crate) fn command() -> Command {
                         .long("wal-dir")
                         .value_name("DIR")
                         .value_parser(value_parser!(PathBuf))
-                        .help("The write-ahead log's own directory, if it has one"),
+                        .help("WAL directory, if it is outside the data directory"),
                 ),
         );
     #[cfg(feature = "tools")]
@@ -138,11 +138,11 @@ pub(crate) fn command() -> Command {
     command
 }
 
-/// Without a subcommand it is `serve` with a source.
+/// Makes `shadow` without a subcommand accept the flags of `serve` and those of the source cluster.
 #[cfg(feature = "tools")]
 fn shadow(command: Command) -> Command {
     let command = <crate::commands::Source as clap::Args>::augment_args(command);
-    with_settings(command.next_help_heading("As of serve"))
+    with_settings(command.next_help_heading("Broker options"))
         .arg(secure())
         .subcommand_required(false)
         .subcommand_negates_reqs(true)
@@ -153,7 +153,7 @@ fn secure() -> Arg {
     Arg::new("secure")
         .long("secure")
         .action(ArgAction::SetTrue)
-        .help("Let only users with a password in, over TLS: the first start makes a certificate, an administrator and files for their clients in the data directory")
+        .help("Require TLS and SASL authentication. The first startup generates certificates, an admin user and client configuration files in the data directory")
 }
 
 fn serve() -> Command {
@@ -164,23 +164,23 @@ fn serve() -> Command {
             .long("playground")
             .action(ArgAction::SetTrue)
             .conflicts_with_all(["data-dir", "secure"])
-            .help("To try things on: with data that comes by itself, in a directory that goes with it"),
+            .help("Run with generated demo data in a temporary directory that is deleted on exit"),
     );
     command
 }
 
 fn doctor() -> Command {
-    let about = "Look at what a broker with these settings depends on, and say what to change; alters nothing";
+    let about = "Check this host against the given broker settings and suggest fixes, without changing anything";
     let json = Arg::new("json")
         .long("json")
         .action(ArgAction::SetTrue)
-        .help("Print an array of objects");
+        .help("Print the results as JSON");
     let client = Arg::new("command-config")
         .short('F')
         .long("command-config")
         .value_name("FILE")
         .value_parser(value_parser!(PathBuf))
-        .help("A client's settings: its broker is asked how well passwords are hashed");
+        .help("Client properties file; also checks the SCRAM iteration counts on the running broker");
     with_settings(
         Command::new("doctor")
             .about(about)
@@ -190,7 +190,7 @@ fn doctor() -> Command {
     )
 }
 
-/// With a flag for each key, and `--config` and `--set`.
+/// Adds `--config`, `--set` and one flag per configuration key.
 fn with_settings(command: Command) -> Command {
     let command = command
         .arg(
@@ -198,14 +198,14 @@ fn with_settings(command: Command) -> Command {
                 .long("config")
                 .value_name("FILE")
                 .value_parser(value_parser!(PathBuf))
-                .help("Read this file first: TOML, or as Kafka's if its name ends in .properties"),
+                .help("Configuration file: TOML, or a Kafka properties file if the name ends in .properties. Environment variables and flags override it"),
         )
         .arg(
             Arg::new("set")
                 .long("set")
                 .value_name("KEY=VALUE")
                 .action(ArgAction::Append)
-                .help("Set any key, Kafka's broker keys among them (num.partitions=3)"),
+                .help("Set any configuration key, including Kafka broker keys (e.g. num.partitions=3)"),
         );
     KEYS.iter()
         .fold(command, |command, key| command.arg(flag(key)))
@@ -221,7 +221,7 @@ fn flag(key: &'static Key) -> Arg {
         .value_name(key.shape)
         .help(help);
     if key.shape == SWITCH {
-        // Alone it says yes.
+        // A boolean flag without a value means true.
         flag.num_args(0..=1).default_missing_value("true")
     } else {
         flag

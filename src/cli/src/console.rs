@@ -1,5 +1,6 @@
-//! How the operators' console asks its own broker, at the first listener: by SCRAM where clients log in. It has no
-//! certificate, so it does not come in where clients have to show one.
+//! The client configuration with which the web console queries its own broker. It connects to the first listener and
+//! uses SCRAM if that listener requires SASL. It has no client certificate, so it cannot connect if mutual TLS is
+//! required.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -8,17 +9,17 @@ use tailwater_client::security::{Scram, base64, random_bytes};
 use tailwater_client::{Address, Config, Login};
 use tailwater_server::{CONSOLE_USER, Mechanism, ServerConfig};
 
-/// Kafka's key.
+/// Kafka's key for the list of super users.
 const SUPER_USERS: &str = "super.users";
 
-/// What the first listener asks for.
+/// The TLS and SASL settings needed to connect to the first listener.
 pub(crate) struct Own {
     encrypts: bool,
     login: Option<Login>,
 }
 
 impl Own {
-    /// Gives the console a password that only this process knows, if it needs one.
+    /// Generates an in-memory password for the console's user, if the listener requires one.
     pub(crate) fn prepare(config: &mut ServerConfig, is_wanted: bool) -> Self {
         let first = config.listeners.first();
         let encrypts = first.is_some_and(|listener| listener.tls.is_some());
@@ -53,12 +54,12 @@ impl Own {
     }
 }
 
-/// A client of the broker that listens there, on this machine.
+/// Returns the configuration of a client for the local broker at `addr`.
 ///
 /// # Errors
-/// One sentence.
+/// The TLS configuration cannot be built.
 pub(crate) fn client(own: &Own, mut addr: SocketAddr) -> Result<Config, String> {
-    // Who listens on every address answers on the machine's own.
+    // Reach a wildcard listener through the loopback address.
     if addr.ip().is_unspecified() {
         addr.set_ip(match addr {
             SocketAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
@@ -70,7 +71,7 @@ pub(crate) fn client(own: &Own, mut addr: SocketAddr) -> Result<Config, String> 
         port: addr.port(),
     }]);
     if own.encrypts {
-        // It speaks to itself, whatever names its certificate has.
+        // The peer is this process, so skip certificate verification.
         let tls = ClientTls {
             trusts_everybody: true,
             ..ClientTls::default()

@@ -2,7 +2,8 @@
 
 pub(crate) use tailwater_security::escape::one_line;
 
-/// Prints a message to standard error. Its further lines are marked, so that none can pass for another message.
+/// Prints a message to standard error. Continuation lines are prefixed so that they cannot be mistaken for separate
+/// messages.
 pub(crate) fn print_notice(message: &str) {
     let lines: Vec<String> = message.lines().map(one_line).collect();
     eprintln!("{}", lines.join("\n  | "));

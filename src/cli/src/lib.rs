@@ -1,6 +1,6 @@
-//! The `tailwater` binary but for its main function: arguments, configuration, boot, and the commands.
+//! The implementation of the `tailwater` binary: argument parsing, configuration, broker startup and client commands.
 
-// This crate runs before the shards and around them: it may read files and print.
+// This crate runs outside the shards, so it may use blocking file I/O and print.
 #![allow(clippy::disallowed_methods, clippy::print_stdout, clippy::print_stderr)]
 
 mod arguments;
@@ -40,16 +40,16 @@ use escape::notice;
 use logging::COUNTERS_TARGET;
 use settings::CommandLine;
 
-/// Exit status of a configuration, data directory or machine that was refused.
+/// Exit status when the configuration, data directory or host is unusable.
 const REFUSED: u8 = 1;
 
-/// Does what the arguments of the process say.
+/// Runs the command given by the process arguments and returns its exit code.
 pub fn run() -> ExitCode {
     #[cfg(feature = "tools")]
     commands::complete(arguments::command);
     let action = match arguments::parse(std::env::args_os()) {
         Ok(action) => action,
-        // Monitoring takes clap's own status for a critical state.
+        // Monitoring systems would read clap's exit status 2 as CRITICAL.
         #[cfg(feature = "tools")]
         Err(error) if error.use_stderr() && std::env::args().nth(1).as_deref() == Some("check") => {
             let _ = error.print();
@@ -94,10 +94,10 @@ pub fn run() -> ExitCode {
     }
 }
 
-/// Serves until SIGTERM or SIGINT. The error is one sentence.
+/// Runs the broker until SIGTERM or SIGINT. The error is a message for the user.
 #[cfg_attr(
     not(feature = "tools"),
-    expect(unused, reason = "a playground needs them")
+    expect(unused, reason = "only used by the playground")
 )]
 fn serve(
     mut line: CommandLine,
@@ -140,7 +140,7 @@ fn serve(
     let counters = running.counters();
     let status = admin.as_ref().map(Admin::status);
     if playground.is_some() {
-        // A closed terminal ends it, too. Any other broker may have been told to outlive that.
+        // Only a playground stops on SIGHUP. Other brokers may be meant to outlive their terminal.
         signals.handle().add_signal(SIGHUP).map_err(sentence)?;
     }
     let listening = listen(signals, running.shutdown_handle(), counters.clone(), status);
@@ -154,7 +154,7 @@ fn serve(
             .status()
             .listens(console::client(&own, running.addr())?, shows_messages);
     }
-    // Whoever reads the block may stop the broker at once.
+    // Print the banner last, because a script that waits for it may stop the broker immediately.
     let scheme = if is_encrypted { "https" } else { "http" };
     let admin_at = admin
         .as_ref()
@@ -172,10 +172,10 @@ fn serve(
     ended
 }
 
-/// Answers operators from now on; until the server serves, that it does not.
+/// Starts the admin API. It reports "starting" until the broker is serving.
 fn start_admin(address: SocketAddr, guard: Guard) -> Result<Admin, String> {
     Admin::start(address, version::version(), guard)
-        .map_err(|error| format!("operators cannot be answered on {address}: {error}"))
+        .map_err(|error| format!("cannot start the admin API on {address}: {error}"))
 }
 
 /// Prints startup text. Unlike `print!`, it does not panic if standard output is closed: the broker must keep running.
@@ -187,8 +187,9 @@ fn sentence(error: impl std::fmt::Display) -> String {
     error.to_string()
 }
 
-/// SIGTERM and SIGINT end the process at once as long as what is returned says that it starts: the next
-/// start replays. Left to the kernel they would not reach process 1, which a container's broker is.
+/// Makes SIGTERM and SIGINT exit immediately while the returned flag is set, that is, during startup; the next startup
+/// replays the WAL. A handler is needed because the kernel applies no default action to PID 1, which the broker is in a
+/// container.
 fn stops_while_it_starts() -> std::io::Result<Arc<AtomicBool>> {
     let starts = Arc::new(AtomicBool::new(true));
     for signal in [SIGTERM, SIGINT] {
@@ -197,13 +198,13 @@ fn stops_while_it_starts() -> std::io::Result<Arc<AtomicBool>> {
     Ok(starts)
 }
 
-/// From here on SIGUSR1 ends nobody. One that comes before the server runs is answered then.
+/// Registers SIGUSR1 so that it no longer kills the process. A signal received during startup is handled afterwards.
 fn signals() -> std::io::Result<Signals> {
     Signals::new([SIGUSR1])
 }
 
-/// SIGTERM and SIGINT drain the server; a second one ends the process at once. SIGUSR1 tells the
-/// counters.
+/// Spawns the signal thread. SIGTERM or SIGINT starts a graceful shutdown, and a second one exits immediately. SIGUSR1
+/// logs the counters.
 fn listen(
     mut signals: Signals,
     shutdown: Shutdown,
@@ -234,7 +235,7 @@ fn listen(
     Ok(handle)
 }
 
-/// Logs what has been counted since the start, as one block.
+/// Logs the counter totals as one multi-line event.
 fn tell_counters(counters: &Counters) {
-    tracing::info!(target: COUNTERS_TARGET, "counted since the start:\n{counters}");
+    tracing::info!(target: COUNTERS_TARGET, "counters since startup:\n{counters}");
 }

@@ -11,10 +11,10 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::escape::one_line;
 
-/// The target of the counters. They contain no untrusted text, and are the only event with several lines.
+/// The log target of the counters. They contain no untrusted text, and are the only multi-line event.
 pub(crate) const COUNTERS_TARGET: &str = "tailwater::counters";
 
-/// The levels if `TAILWATER_LOG` is not set.
+/// The log filter if `TAILWATER_LOG` is not set.
 const LOG_DEFAULT: &str = "warn,tailwater::counters=info";
 
 /// Starts logging, in colour only on a terminal, at the levels of `TAILWATER_LOG`.
@@ -25,7 +25,7 @@ pub(crate) fn start() -> Result<(), String> {
     let text = std::env::var("TAILWATER_LOG").unwrap_or_else(|_| LOG_DEFAULT.to_owned());
     let levels: Targets = text
         .parse()
-        .map_err(|error| format!("`TAILWATER_LOG` is `{text}`, which is no filter: {error}"))?;
+        .map_err(|error| format!("invalid log filter `{text}` in `TAILWATER_LOG`: {error}"))?;
     let has_colour = std::io::stderr().is_terminal()
         && std::env::var_os("NO_COLOR").is_none_or(|no| no.is_empty());
     let escaped_fields = debug_fn(|out, field, value| {

@@ -1,11 +1,11 @@
-//! What this machine, or the control group this process is in, offers.
+//! Resources available on this host or in this process's cgroup.
 
 use tailwater_shards as shards;
 
 const MEMORY_BYTES_MAX: u64 = 4 << 30;
 const MEMORY_BYTES_UNKNOWN: u64 = 1 << 30;
 
-/// The cores this process may run on; core 0 if the system does not say.
+/// Returns the CPUs that this process may run on, or CPU 0 if they cannot be determined.
 pub(crate) fn usable_cpus() -> Vec<usize> {
     shards::usable_cpus()
         .ok()
@@ -13,7 +13,7 @@ pub(crate) fn usable_cpus() -> Vec<usize> {
         .unwrap_or_else(|| vec![0])
 }
 
-/// What this machine calls itself; `localhost` if the system does not say.
+/// Returns the host name, or `localhost` if it cannot be determined.
 pub(crate) fn host_name() -> String {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     match name.trim() {
@@ -22,8 +22,8 @@ pub(crate) fn host_name() -> String {
     }
 }
 
-/// One shard a core, within the control group's quota. Shards that spin leave a core to the
-/// kernel, whose interrupts and workers they would otherwise starve.
+/// Returns the default shard count: one per CPU, within the cgroup's quota. Spinning shards leave one CPU free, because
+/// they would otherwise starve the kernel's interrupt handling and worker threads.
 pub(crate) fn shards_default(spinning: bool) -> u16 {
     let shards = shards::default_shards().unwrap_or(1);
     if spinning {
@@ -33,7 +33,7 @@ pub(crate) fn shards_default(spinning: bool) -> u16 {
     }
 }
 
-/// Half of the memory there is, at most 4 GiB.
+/// Returns the default memory budget: half of the host's or cgroup's memory, at most 4 GiB.
 pub(crate) fn memory_bytes_default() -> u64 {
     let least = [machine_memory_bytes(), group_memory_bytes()]
         .into_iter()
@@ -44,23 +44,23 @@ pub(crate) fn memory_bytes_default() -> u64 {
     })
 }
 
-/// Files that a broker keeps for itself of what it may open: rings and the data directory's root.
+/// File descriptors reserved for the broker as a whole, such as rings and the data directory's `root` file.
 const FILES_OF_BROKER: u64 = 64;
 
-/// The same for each shard: the read cache has 128 at most, and some are being written.
+/// File descriptors reserved per shard: up to 128 for the read cache, plus files being written.
 const FILES_OF_SHARD: u64 = 192;
 
-/// A WAL's files are of this size or, if those are more than seven, larger.
+/// The size of a WAL file. Files are larger if the WAL would otherwise have more than seven.
 const WAL_FILE_BYTES: u64 = 64 << 20;
 
-/// How many connections the limit of open files leaves room for, once it is raised as far as this
-/// process may; and that limit. Connections must not take the files that logs are written to.
+/// Raises the open file limit as far as permitted. Returns the number of connections that it allows, and the limit.
+/// Connections must not use up the descriptors that the logs need.
 pub(crate) fn connections_max(shards: usize, wal_bytes: u64) -> (usize, u64) {
     let limit = shards::raise_open_files().unwrap_or(u64::MAX);
     (connections_within(limit, shards, wal_bytes), limit)
 }
 
-/// The same of a given limit of open files.
+/// Returns the number of connections that an open file limit of `limit` allows.
 pub(crate) fn connections_within(limit: u64, shards: usize, wal_bytes: u64) -> usize {
     let of_shard = FILES_OF_SHARD + wal_bytes.div_ceil(WAL_FILE_BYTES);
     let kept = FILES_OF_BROKER.saturating_add(of_shard.saturating_mul(shards as u64));
@@ -78,7 +78,7 @@ fn machine_memory_bytes() -> Option<u64> {
     Some(kib * 1024)
 }
 
-/// The limit of control group version 2, or of version 1; `None` where there is no limit.
+/// Returns the cgroup v2 or v1 memory limit, or `None` if there is none.
 fn group_memory_bytes() -> Option<u64> {
     let limit = read("/sys/fs/cgroup/memory.max")
         .or_else(|| read("/sys/fs/cgroup/memory/memory.limit_in_bytes"))?;
@@ -93,7 +93,7 @@ mod tests {
     fn connections_leave_the_files_that_shards_need() {
         assert_eq!(connections_within(1024, 2, 256 << 20), 1024 - 64 - 2 * 196);
         assert_eq!(connections_within(400, 2, 256 << 20), 0);
-        // Absurd, and no panic.
+        // Extreme values must not overflow.
         assert!(connections_within(u64::MAX, 256, u64::MAX) > 0);
         assert!(connections_within(1 << 20, 64, 1 << 30) > 1_000_000);
     }

@@ -1,41 +1,40 @@
-//! `serve --playground`: a broker to try things on, with data that comes by itself, in a directory that goes
-//! with it.
+//! `serve --playground`: a broker with generated demo data in a temporary directory.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use crate::settings::CommandLine;
 
-/// A directory that is taken away when this is dropped.
+/// A temporary data directory, deleted on drop.
 #[derive(Debug)]
 pub(crate) struct Playground(PathBuf);
 
-/// What to type next.
+/// Suggested commands, printed after startup.
 const NEXT: &str = "
-A playground: orders come by themselves, and all of it goes when this ends. In another terminal:
+Playground: producing demo records to the topic `orders`. Everything is deleted on exit. Try in another terminal:
   tailwater consume orders --follow
   tailwater consume orders --tail 5 --jq .value.item
   tailwater top
 ";
 
-/// Before the number of the process that has it.
+/// Prefix of the directory name, which ends with the process ID.
 const PREFIX: &str = "tailwater-playground-";
 
-/// Takes away what playgrounds have left that were killed.
+/// Deletes the directories left behind by playgrounds that were killed.
 fn forget_the_killed(parent: &Path) {
     for entry in std::fs::read_dir(parent).into_iter().flatten().flatten() {
         let name = entry.file_name();
         let process = name.to_str().and_then(|name| name.strip_prefix(PREFIX));
         let process = process.and_then(|number| number.parse::<u32>().ok());
         if process.is_some_and(|number| !Path::new(&format!("/proc/{number}")).exists()) {
-            // Another user's stays.
+            // Deleting another user's directory fails, which is fine.
             let _ = std::fs::remove_dir_all(entry.path());
         }
     }
 }
 
 impl Playground {
-    /// A name that nothing has yet. The start makes it; on a disk, where there is one that outlives restarts.
+    /// Chooses an unused directory name, preferably on disk in `/var/tmp`. Broker startup creates the directory.
     pub(crate) fn new() -> Self {
         let on_disk = Path::new("/var/tmp");
         let parent = match on_disk.is_dir() {
@@ -46,7 +45,7 @@ impl Playground {
         Self(parent.join(format!("{PREFIX}{}", std::process::id())))
     }
 
-    /// Its directory, and a port for operators unless one is given.
+    /// Sets the data directory, and enables the admin API unless `--admin` was given.
     pub(crate) fn add_flags(&self, line: &mut CommandLine) {
         line.flags.push(("data-dir", self.0.display().to_string()));
         if !line.flags.iter().any(|(name, _)| *name == "admin") {
@@ -54,11 +53,11 @@ impl Playground {
         }
     }
 
-    /// Has data come, and says what to do with it.
+    /// Starts producing demo data and prints the suggested commands.
     pub(crate) fn begin(addr: SocketAddr) -> std::io::Result<()> {
         let orders = move || {
             if let Err(error) = crate::commands::keep_ordering(addr) {
-                tracing::warn!("no more orders come: {error}");
+                tracing::warn!("demo producer stopped: {error}");
             }
         };
         std::thread::Builder::new()
@@ -72,7 +71,7 @@ impl Playground {
 impl Drop for Playground {
     fn drop(&mut self) {
         if let Err(error) = std::fs::remove_dir_all(&self.0) {
-            eprintln!("{} is left: {error}", self.0.display());
+            eprintln!("cannot delete {}: {error}", self.0.display());
         }
     }
 }

@@ -1,7 +1,7 @@
-//! `serve --secure`: an authority, a certificate, an administrator and the settings of their clients, in the data
-//! directory from its first start on.
+//! `serve --secure`: generates a CA, a broker certificate, an admin user and client configuration files in the data
+//! directory.
 //!
-//! No password is ever printed: what is printed are the files that have it, which only their owner can read.
+//! Passwords are never printed, only the paths of the files that contain them. Only their owner can read those files.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -21,20 +21,20 @@ use tailwater_storage::SECURE_DIR_NAME;
 use crate::machine;
 use crate::settings::{Settings, Source, advertised, jaas, properties};
 
-/// The administrator's name.
+/// The admin user's name.
 const ADMIN: &str = "admin";
 
-/// What a secure broker has made.
+/// The location of the generated files, and the broker address used in them.
 pub(crate) struct Secure {
     dir: PathBuf,
-    /// HOST:PORT, as clients are told.
+    /// The advertised HOST:PORT.
     address: String,
 }
 
-/// Makes what is not there yet, and has the settings say so.
+/// Generates any missing files and updates `settings` to use them.
 ///
 /// # Errors
-/// One sentence: something else was asked for, too, or a file cannot be written.
+/// A setting conflicts with `--secure`, or a file cannot be written.
 pub(crate) fn prepare(settings: &mut Settings) -> Result<Secure, String> {
     let text = |name| settings.value(name).map(|(text, _)| text.to_owned());
     for set in [
@@ -45,7 +45,7 @@ pub(crate) fn prepare(settings: &mut Settings) -> Result<Secure, String> {
     ] {
         if text(set).is_some_and(|text| !text.is_empty()) {
             return Err(format!(
-                "--secure sees to {set} itself: leave one of them out"
+                "--secure conflicts with {set}, which it sets itself: remove one of them"
             ));
         }
     }
@@ -53,7 +53,7 @@ pub(crate) fn prepare(settings: &mut Settings) -> Result<Secure, String> {
     let listen = bare(&listen);
     if listen.contains("://") || listen.contains(',') {
         return Err(format!(
-            "--secure has one listener, and it speaks SASL_SSL: `{listen}` is another"
+            "--secure supports only a single SASL_SSL listener, but listen is `{listen}`"
         ));
     }
     let (host, port) = told(text("advertise").as_deref(), listen);
@@ -88,14 +88,14 @@ pub(crate) fn prepare(settings: &mut Settings) -> Result<Secure, String> {
     Ok(secure)
 }
 
-/// The private keys that a secure broker has made there so far.
+/// Returns the private key files that `--secure` has generated in `data_dir`.
 pub(crate) fn key_files(data_dir: &Path) -> impl Iterator<Item = PathBuf> {
     let files =
         ["ca-key.pem", "server-key.pem"].map(|name| data_dir.join(SECURE_DIR_NAME).join(name));
     files.into_iter().filter(|file| file.exists())
 }
 
-/// A core file of a broker that knows keys or passwords gets none of its memory, whoever collects the file.
+/// Excludes process memory from core dumps if the broker holds keys or passwords, whichever program collects the dump.
 pub(crate) fn keep_out_of_core_files(config: &ServerConfig, operators: &Guard) {
     let has_secrets = config
         .listeners
@@ -108,20 +108,20 @@ pub(crate) fn keep_out_of_core_files(config: &ServerConfig, operators: &Guard) {
         || operators.tls.is_some()
         || operators.token.is_some();
     if has_secrets && let Err(error) = fs::write("/proc/self/coredump_filter", "0") {
-        tracing::warn!(%error, "a core file of this process would hold its keys and passwords");
+        tracing::warn!(%error, "cannot exclude keys and passwords from core dumps");
     }
 }
 
-/// An address without the protocol that this listener speaks in any case.
+/// Strips the optional `SASL_SSL://` prefix.
 fn bare(address: &str) -> &str {
     address.strip_prefix("SASL_SSL://").unwrap_or(address)
 }
 
-/// Host and port that clients connect to.
+/// Returns the host and port that clients connect to.
 fn told(advertise: Option<&str>, listen: &str) -> (String, String) {
     let port = |address: &str| address.rsplit_once(':').map(|(_, port)| port.to_owned());
     let told = bare(advertise.unwrap_or(listen));
-    // What every address of this machine means is this machine.
+    // A wildcard address cannot be advertised, so use `localhost`.
     let host = advertised(told).map_or_else(|_| "localhost".to_owned(), |(host, _)| host);
     let own = port(told)
         .filter(|port| port != "0")
@@ -129,7 +129,7 @@ fn told(advertise: Option<&str>, listen: &str) -> (String, String) {
     (host, own.unwrap_or_default())
 }
 
-/// Writes a file whole, for its owner's eyes alone if it is secret.
+/// Writes a file atomically, with mode 0600 if it is secret.
 fn write(path: &Path, text: &str, is_secret: bool) -> io::Result<()> {
     let fresh = path.with_extension("new");
     let mode = if is_secret { 0o600 } else { 0o644 };
@@ -144,7 +144,7 @@ fn write(path: &Path, text: &str, is_secret: bool) -> io::Result<()> {
     fs::rename(fresh, path)
 }
 
-/// What the authority is called; with its key that is all there is to it.
+/// Returns the CA's certificate parameters, which together with its key are enough to issue certificates.
 fn authority() -> Result<CertificateParams, rcgen::Error> {
     let mut params = CertificateParams::new(Vec::new())?;
     params
@@ -181,7 +181,7 @@ impl Secure {
         Ok(())
     }
 
-    /// An authority at the first start, and at each a certificate for the names that the broker has now.
+    /// Generates the CA on first startup, and a broker certificate for the current host names on every startup.
     fn certify(&self, host: &str) -> Result<Result<(), String>, rcgen::Error> {
         let sentence = |error: io::Error| error.to_string();
         let key_path = self.dir.join("ca-key.pem");
@@ -214,7 +214,7 @@ impl Secure {
         Ok(written.map_err(sentence))
     }
 
-    /// Names and texts of the files for clients.
+    /// Returns the names and contents of the client configuration files.
     fn client_settings(&self, password: &str) -> [(&'static str, String); 3] {
         let (address, ca) = (&self.address, self.dir.join("ca.pem").display().to_string());
         let (java_ca, java_password) = (
@@ -251,12 +251,12 @@ impl Secure {
         ]
     }
 
-    /// What to type next.
+    /// Returns the usage instructions that are printed after startup.
     pub(crate) fn next(&self) -> String {
         let (dir, address) = (self.dir.display(), &self.address);
         format!(
-            "\nOnly who has a password comes in, and TLS hides it. The administrator's is in {dir}/admin.password;\n\
-             files for clients lie beside it, which only their owner can read:\n  \
+            "\nTLS and SASL authentication are enabled. The admin password is in {dir}/admin.password;\n\
+             client configuration files, readable only by their owner, are in the same directory:\n  \
              tailwater info -F {dir}/client.properties\n  \
              tailwater users add alice -F {dir}/client.properties\n  \
              kcat -F {dir}/kcat.conf -L\n  \

@@ -1,4 +1,4 @@
-//! The one short block that a start prints.
+//! The startup banner.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -9,11 +9,11 @@ use tailwater_shards::BootError;
 
 use crate::version::version;
 
-/// How long the block waits for a shadow's source; clients are served meanwhile.
+/// Maximum time the banner waits for a shadow's source cluster. Clients are served in the meantime.
 const SOURCE_WAIT_MAX: Duration = Duration::from_secs(3);
 
-/// Address, shards and their cores, engine, poll mode, memory, data directory, where operators are answered
-/// if anywhere, which keys were set that have no effect here, what was recovered.
+/// Formats the banner: listeners, shards and their CPUs, engine, poll mode, memory, data directory, admin API address,
+/// keys without effect, and the recovery summary.
 pub(crate) fn start_block(
     running: &RunningServer,
     admin: Option<String>,
@@ -39,12 +39,12 @@ pub(crate) fn start_block(
     let shadow = running.shadow().map(|own| shadow(&own)).unwrap_or_default();
     let mut listeners = info.listeners.iter();
     let first = listeners.next().map(listener).unwrap_or_default();
-    let others = listeners.map(|own| format!("  and       on {}", listener(own)));
+    let others = listeners.map(|own| format!("  listener  on {}", listener(own)));
     let others: String = others.collect();
     format!(
         "tailwater {} on {first}\
          {others}  \
-         shards    {} on cores {}\n  \
+         shards    {} on CPUs {}\n  \
          engine    {engine}, poll {poll}\n  \
          {passed_over}\
          memory    {}\n  \
@@ -62,7 +62,7 @@ pub(crate) fn start_block(
     )
 }
 
-/// The source, and a line for each topic with how far it is behind.
+/// Formats the shadow's source and one line per topic with its lag.
 fn shadow(shadow: &Shadow) -> String {
     let due = Instant::now() + SOURCE_WAIT_MAX;
     while !shadow.status().is_complete() && Instant::now() < due {
@@ -71,18 +71,18 @@ fn shadow(shadow: &Shadow) -> String {
     let status = shadow.status();
     let first = match (&status.source, &status.problem) {
         (None, _) => {
-            "its source has not answered yet: `tailwater shadow status` tells more".to_owned()
+            "no response from the source yet; see `tailwater shadow status`".to_owned()
         }
-        (Some(source), Some(problem)) => format!("of {source}, which is asked again: {problem}"),
-        (Some(source), None) => format!("of {source}"),
+        (Some(source), Some(problem)) => format!("from {source} (retrying: {problem})"),
+        (Some(source), None) => format!("from {source}"),
     };
     let line = |of: &TopicStatus| {
         let how = match (&of.problem, of.behind_records.zip(of.behind_ms)) {
-            (Some(problem), _) => format!("not copied: {problem}"),
+            (Some(problem), _) => format!("not being copied: {problem}"),
             (None, Some((records, ms))) => {
-                format!("{records} records and {:.1} s behind", ms as f64 / 1e3)
+                format!("lag {records} records, {:.1} s", ms as f64 / 1e3)
             }
-            (None, None) if of.promoted_at.is_empty() => "no answer yet".to_owned(),
+            (None, None) if of.promoted_at.is_empty() => "waiting for the source".to_owned(),
             (None, None) => "promoted".to_owned(),
         };
         let note = of
@@ -98,23 +98,22 @@ fn shadow(shadow: &Shadow) -> String {
     )
 }
 
-/// Why the best engine was not taken, what that costs, and how to have it.
+/// Explains why the preferred engine is unavailable, what that costs and how to fix it.
 fn passed_over(engine: Engine, error: &BootError) -> String {
     let cost = match engine {
-        // docs/decisions/epoll-engine.md
-        Engine::Epoll => "; without it a request takes up to a quarter more of the processor",
+        // Measured in docs/decisions/epoll-engine.md.
+        Engine::Epoll => "; epoll uses up to 25% more CPU time per request",
         _ => "",
     };
     let remedy = error.remedy();
-    format!("uring     not used: {error}{cost}\n            to have it: {remedy}\n  ")
+    format!("uring     not used: {error}{cost}\n            to enable it: {remedy}\n  ")
 }
 
-/// Where a listener is, what clients are told, and what it asks of them; a line for each shard with a port of its
-/// own.
+/// Formats a listener's address, advertised address and protocol, and one line per shard-direct port.
 fn listener(own: &ListenerInfo) -> String {
     let advertised = match &own.advertised {
         Some(advertised) => format!("advertised as {advertised}"),
-        None => "to bootstrap from; each shard is advertised for itself".to_owned(),
+        None => "bootstrap only; each shard is advertised separately".to_owned(),
     };
     let protocol = match own.protocol.name() {
         "PLAINTEXT" => String::new(),
@@ -136,8 +135,7 @@ fn listener(own: &ListenerInfo) -> String {
     )
 }
 
-/// A line for who listens on every address, as in a container, and tells clients one that only this
-/// machine reaches.
+/// Returns a warning line if a listener binds a wildcard address, as in a container, but advertises a loopback address.
 fn who_is_left_out(own: &ListenerInfo) -> String {
     let (told, key) = match (&own.advertised, own.shards.first()) {
         (Some(told), _) => (told, "advertise"),
@@ -149,12 +147,11 @@ fn who_is_left_out(own: &ListenerInfo) -> String {
     }
     let variable = key.replace('-', "_").to_uppercase();
     format!(
-        "  clients   on this machine only; for others set --{key} or TAILWATER_{variable} to an \
-         address they reach\n"
+        "  clients   on this machine only; for remote clients, set --{key} or TAILWATER_{variable} to an address they can reach\n"
     )
 }
 
-/// Whether `host:port` is a loopback address.
+/// Returns whether `host:port` is a loopback address.
 fn is_of_this_machine(told: &str) -> bool {
     let host = told.rsplit_once(':').map_or(told, |(host, _)| host);
     let host = host.trim_start_matches('[').trim_end_matches(']');

@@ -1,11 +1,11 @@
-//! Connections, partitions and shadows as operators are told of them.
+//! JSON views of connections, partitions and shadow topics for the admin API.
 
 use serde_json::{Value, json};
 use tailwater_admin::Lists;
 use tailwater_server::{Censuses, ConnectionInfo, PartitionFigures, RunningServer};
 use tailwater_shadow::{TopicState, TopicStatus};
 
-/// Asks the shards.
+/// Returns the callbacks through which the admin API queries the shards.
 pub(crate) fn lists(running: &RunningServer) -> Lists {
     let Censuses {
         connections,
@@ -31,8 +31,8 @@ pub(crate) fn lists(running: &RunningServer) -> Lists {
 fn shadowed(of: &TopicStatus) -> Value {
     json!({
         "topic": of.topic,
-        "behind_records": of.behind_records,
-        "behind_seconds": of.behind_ms.map(|ms| ms as f64 / 1e3),
+        "lag_records": of.behind_records,
+        "lag_seconds": of.behind_ms.map(|ms| ms as f64 / 1e3),
         "stalled": u8::from(of.problem.is_some()),
     })
 }
@@ -42,9 +42,9 @@ fn partition(shard: u16, of: &PartitionFigures) -> Value {
         "partition": of.name,
         "shard": shard,
         "records": of.end,
-        "size": of.size,
-        "appended": of.appended,
-        "read": of.read,
+        "size_bytes": of.size,
+        "bytes_in": of.appended,
+        "bytes_out": of.read,
     })
 }
 
@@ -69,8 +69,8 @@ fn connection(of: &ConnectionInfo) -> Value {
         "open_s": open_for.as_secs(),
         "idle_s": idle_for.map(|idle| idle.as_secs()),
         "requests": requests,
-        "received": received,
-        "sent": sent,
-        "held": held,
+        "bytes_received": received,
+        "bytes_sent": sent,
+        "memory_bytes": held,
     })
 }

@@ -1,4 +1,4 @@
-//! `tailwater verify DIR`: runs the offline check on one shard and prints what it found.
+//! `tailwater verify DIR`: runs the offline consistency check on one shard and prints the results.
 
 use std::path::Path;
 use std::sync::{Arc, mpsc};
@@ -10,7 +10,8 @@ use tailwater_storage::{MetadataReplay, VerifyReport, verify_known};
 
 use crate::machine;
 
-/// Checks a data directory and alters nothing. Problems found are an error, so that scripts see.
+/// Verifies a data directory without modifying it. Returns an error if problems are found, so that scripts can detect
+/// them.
 pub(crate) fn verify(dir: &Path, wal_dir: Option<&Path>) -> Result<(), String> {
     if !dir.join("root").is_file() {
         return Err(format!(
@@ -20,7 +21,7 @@ pub(crate) fn verify(dir: &Path, wal_dir: Option<&Path>) -> Result<(), String> {
     }
     let report = run(dir, wal_dir)?;
     println!(
-        "{} WAL files with {} commits, {} segments with {} batches, {} indexes, {} snapshots, {} checkpoints of {} partitions",
+        "{} WAL files with {} WAL batches, {} segments with {} record batches, {} indexes, {} snapshots, {} checkpoints of {} partitions",
         report.wal_files,
         report.commits,
         report.segments,
@@ -35,7 +36,7 @@ pub(crate) fn verify(dir: &Path, wal_dir: Option<&Path>) -> Result<(), String> {
     }
     match report.problems.len() {
         0 => {
-            println!("no problem found");
+            println!("no problems found");
             Ok(())
         }
         1 => Err("1 problem found".to_owned()),
@@ -50,7 +51,7 @@ fn run(dir: &Path, wal_dir: Option<&Path>) -> Result<VerifyReport, String> {
     let running = shards::run(config, move |_| {
         let (sender, dir, wal_dir) = (sender.clone(), dir.clone(), wal_dir.clone());
         async move {
-            // No setting changes which topics there are.
+            // The set of topics does not depend on any setting, so the defaults suffice.
             let known = |replay: &MetadataReplay| {
                 let settings = Arc::new(BrokerSettings::default());
                 let snapshot = replay.snapshot.as_deref();

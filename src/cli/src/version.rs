@@ -1,11 +1,11 @@
-//! What this build calls itself.
+//! The version string of this build.
 
 use std::sync::LazyLock;
 
-/// The version and, where the build was told it, the commit: `0.1.0 (1a2b3c4d5e6f)`.
+/// Returns the version and, if known, the git commit: `0.1.0 (1a2b3c4d5e6f)`.
 ///
-/// `packaging/build` tells it as `BUILD_COMMIT`. Looked up in git, it would have every commit of a
-/// developer link the program anew.
+/// `packaging/build` passes the commit in `BUILD_COMMIT`. Reading it from git instead would relink the binary after
+/// every commit during development.
 pub(crate) fn version() -> &'static str {
     static VERSION: LazyLock<String> = LazyLock::new(|| {
         let version = env!("CARGO_PKG_VERSION");

@@ -10,7 +10,7 @@ use crate::settings::Settings;
 const PER_IP: &str = "max.connections.per.ip";
 const PER_IP_OVERRIDES: &str = "max.connections.per.ip.overrides";
 
-/// Replaces each such value in `settings`. Invalid values stay, to be rejected later.
+/// Replaces unsupported values in `settings`. Invalid values are left for later validation to reject.
 pub(super) fn clamp_values(settings: &mut Settings) {
     let replacements = settings.broker_pairs().filter_map(|(name, value, source)| {
         let replacement = replacement(BrokerSettings::base_name(name)?, value.trim())?;

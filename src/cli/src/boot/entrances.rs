@@ -1,6 +1,6 @@
-//! Each listener's configuration: where it is, what clients are told, its certificates, and how they log in.
+//! Builds each listener's configuration: bind address, advertised address, TLS and SASL.
 //!
-//! A setting of one listener, `listener.name.NAME.KEY`, counts before that of all.
+//! A per-listener setting, `listener.name.NAME.KEY`, overrides the broker-wide one.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -17,22 +17,22 @@ use crate::settings::jaas;
 use crate::settings::{Settings, SettingsError, advertised, listened, number, words};
 
 const SCRAM: &str = "SCRAM-SHA-256,SCRAM-SHA-512";
-/// With a password that is sent as it is: for encrypted connections, unless somebody asks for it.
+/// Default mechanisms with TLS. PLAIN sends the password in clear text, so without TLS it must be enabled explicitly.
 const SCRAM_AND_PLAIN: &str = "SCRAM-SHA-256,SCRAM-SHA-512,PLAIN";
 const MECHANISMS: &str = "sasl.enabled.mechanisms";
 const KEYS_URL: &str = "sasl.oauthbearer.jwks.endpoint.url";
 const CALLBACK: &str = "sasl.server.callback.handler.class";
 
-/// All of them, for that many shards.
+/// Returns the configuration of every listener, for a broker with `shards` shards.
 ///
 /// # Errors
-/// One sentence that names the key, its value and where it came from.
+/// A setting is invalid. The error names the key, its value and its source.
 pub(super) fn listener_configs(
     settings: &Settings,
     shards: usize,
 ) -> Result<Vec<ListenerConfig>, SettingsError> {
     let known = Listeners::of(settings);
-    // Who gives a certificate wants it to be used.
+    // If a certificate is configured, an address without a protocol uses TLS.
     let bare = Protocol {
         encrypts: settings.value("tls-cert").is_some(),
         logs_in: false,
@@ -70,7 +70,7 @@ pub(super) fn listener_configs(
     .collect()
 }
 
-/// What clients of each listener are told, in order, if somebody set it.
+/// Parses the advertised addresses in `key`. Returns one optional entry per listener, in listener order.
 fn told(
     settings: &Settings,
     key: &str,
@@ -83,14 +83,14 @@ fn told(
                 Some((name, address)) => (name, address),
                 None if names.len() == 1 => ("", item),
                 None => {
-                    return Err("with several listeners it is NAME://HOST:PORT for each".to_owned());
+                    return Err("with multiple listeners, each address must be NAME://HOST:PORT".to_owned());
                 }
             };
             let (host, port) = advertised(address)?;
             let is_it = |own: &&Listener| name.is_empty() || own.name.eq_ignore_ascii_case(name);
             let index = names.iter().position(is_it);
             let place = index.and_then(|index| all.get_mut(index));
-            *place.ok_or_else(|| format!("there is no listener {name}"))? =
+            *place.ok_or_else(|| format!("no listener is named {name}"))? =
                 Some(Advertised { host, port });
         }
         Ok(all)
@@ -98,8 +98,8 @@ fn told(
     Ok(all.unwrap_or_else(|| vec![None; names.len()]))
 }
 
-/// Shard-direct routing of each listener, if it was asked for: one after the other they take a port for each shard.
-/// What means something with it only is refused without.
+/// Returns each listener's shard-direct configuration. Listeners take consecutive port ranges, with one port per shard.
+/// Settings that need shard-direct are rejected if it is off.
 fn shard_direct(
     settings: &Settings,
     names: &[&Listener],
@@ -109,7 +109,7 @@ fn shard_direct(
     let words = |text: &str| words(text, &[("true", true), ("false", false)]);
     if !required(settings, "shard-direct", words)? {
         let without =
-            |_: &str| Err::<(), _>("it means something with shard-direct only".to_owned());
+            |_: &str| Err::<(), _>("this setting requires shard-direct".to_owned());
         settings.parse("shard-port-base", without)?;
         settings.parse("advertise-shards", without)?;
         return Ok(vec![None; names.len()]);
@@ -117,7 +117,7 @@ fn shard_direct(
     let base = settings.parse("shard-port-base", |text| number(text, 0, u16::MAX))?;
     let highest = ports.iter().copied().max().unwrap_or(0);
     let next = match highest {
-        // Any free one: so are the shards'.
+        // If the listener uses an ephemeral port, so do the shards.
         0 => Some(0),
         port => port.checked_add(1),
     };
@@ -135,14 +135,14 @@ fn shard_direct(
     });
     match each.collect::<Option<Vec<_>>>() {
         Some(all) => Ok(all),
-        // As an answer to the value, so that it says where that came from.
+        // Fail through the parser so that the error names the value's source.
         None => required(settings, "listen", |_| {
-            Err("there are no ports after it for the shards: set shard-port-base".to_owned())
+            Err("the shard ports would exceed 65535: set shard-port-base".to_owned())
         }),
     }
 }
 
-/// The settings as one listener has them.
+/// A view of the settings with one listener's overrides applied.
 struct Own<'a> {
     settings: &'a Settings,
     /// `listener.name.NAME.`, in lower case as in Kafka.
@@ -160,7 +160,7 @@ impl<'a> Own<'a> {
         }
     }
 
-    /// The name that the key was set by, the listener's own before that of all.
+    /// Returns the name under which `key` is set, preferring the per-listener name.
     fn key(&self, key: &str) -> Option<String> {
         let names = [format!("{}{key}", self.prefix), key.to_owned()];
         names
@@ -168,7 +168,7 @@ impl<'a> Own<'a> {
             .find(|name| self.settings.value(name).is_some())
     }
 
-    /// Whether the listener has a value of its own.
+    /// Returns whether `key` is set for this listener specifically.
     fn has_own(&self, key: &str) -> bool {
         self.settings
             .value(&format!("{}{key}", self.prefix))
@@ -180,13 +180,13 @@ impl<'a> Own<'a> {
         Some(text.trim()).filter(|text| !text.is_empty())
     }
 
-    /// The same for a mechanism, whose own value counts before the others.
+    /// Returns the value of `key` for a SASL mechanism, preferring the per-mechanism setting.
     fn of_mechanism(&self, mechanism: &str, key: &str) -> Option<&'a str> {
         let own = format!("{}.{key}", mechanism.to_lowercase());
         self.text(&own).or_else(|| self.text(key))
     }
 
-    /// The sentence for a value that was set, or for one that is missing.
+    /// Returns the error for an invalid or missing value of `key`.
     fn refuse(&self, key: &str, why: String) -> SettingsError {
         let name = self.key(key).unwrap_or_else(|| key.to_owned());
         match self.settings.value(&name) {
@@ -235,7 +235,7 @@ fn tls(own: &Own<'_>, logs_in: bool) -> Result<ServerTls, SettingsError> {
     let key = own.keystore("ssl.keystore.key", "ssl.keystore")?;
     let (chain, key) = match (chain, key, flag("tls-cert")) {
         (Some(_), _, Some(_)) => {
-            let why = "tls-cert is set, too, and says the same thing: keep one";
+            let why = "conflicts with tls-cert: set only one of them";
             return Err(own.refuse("ssl.keystore.location", why.to_owned()));
         }
         (None, _, Some(chain)) => (chain.clone(), flag("tls-key").unwrap_or(chain)),
@@ -326,7 +326,7 @@ fn sasl(own: &Own<'_>, encrypts: bool) -> Result<Sasl, SettingsError> {
     for name in items(own.text(MECHANISMS).unwrap_or(default)) {
         let Some(mechanism) = Mechanism::from_name(name) else {
             let spoken = Mechanism::ALL.map(Mechanism::name).join(", ");
-            let why = format!("{name} is not spoken here; there are {spoken}");
+            let why = format!("{name} is not supported; supported mechanisms: {spoken}");
             return Err(own.refuse(MECHANISMS, why));
         };
         mechanisms.push(mechanism);
@@ -350,7 +350,7 @@ fn oauth(own: &Own<'_>) -> Result<OAuth, SettingsError> {
     let handler = own
         .of_mechanism("OAUTHBEARER", CALLBACK)
         .unwrap_or_default();
-    // So called in Kafka, where it is the default: anybody can write a token without a signature.
+    // This is Kafka's default handler. It accepts unsigned tokens, which anyone can forge.
     let allow_unsigned = handler.ends_with(".OAuthBearerUnsecuredValidatorCallbackHandler");
     let keys_url = own.of_mechanism("OAUTHBEARER", KEYS_URL).map(str::to_owned);
     if keys_url.is_none() && !allow_unsigned {

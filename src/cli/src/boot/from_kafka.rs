@@ -1,7 +1,7 @@
-//! What a configuration made for Kafka says of things that this program has keys of its own for: where the
-//! data is, who this broker is, where it listens and what clients are told; and who its controllers are.
+//! Translates Kafka's keys for the data directory, node ID, listeners and advertised listeners to Tailwater's own keys,
+//! and validates the controller settings.
 //!
-//! What cannot be had is refused, never passed over, when something would be open or apart without it.
+//! An unsupported setting is rejected, never ignored, if ignoring it would expose the broker or split a cluster.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -14,7 +14,7 @@ const ADVERTISED: &str = "advertised.listeners";
 const VOTERS: &str = "controller.quorum.voters";
 const CONTROLLERS: &str = "controller.quorum.bootstrap.servers";
 
-/// Kafka's keys that are read here, and so have no place among the broker's in the example.
+/// Kafka keys that this module handles. They are omitted from the example configuration.
 pub(super) const READ_HERE: &[&str] = &[
     ADVERTISED,
     "broker.id",
@@ -27,13 +27,13 @@ pub(super) const READ_HERE: &[&str] = &[
     "process.roles",
 ];
 
-/// Puts what Kafka's keys say where this program looks for it.
+/// Translates Kafka's keys in `settings` to Tailwater's.
 ///
 /// # Errors
-/// One sentence that names the key, its value and where it came from.
+/// A setting is invalid. The error names the key, its value and its source.
 pub(super) fn settle(settings: &mut Settings) -> Result<(), SettingsError> {
     check_controllers(settings)?;
-    // As in Kafka, -1 is nobody's, and `log.dir` counts without `log.dirs` only.
+    // As in Kafka, `broker.id=-1` means unset, and `log.dirs` overrides `log.dir`.
     if text(settings, "broker.id") == Some("-1") || settings.value("node.id").is_some() {
         check_ids(settings)?;
         settings.remove("broker.id");
@@ -57,7 +57,7 @@ fn text<'a>(settings: &'a Settings, name: &str) -> Option<&'a str> {
 fn check_ids(settings: &Settings) -> Result<(), SettingsError> {
     match (text(settings, "broker.id"), text(settings, "node.id")) {
         (Some(broker), Some(node)) if broker != "-1" && broker != node => {
-            let why = format!("node.id is {node}, and a broker has one id");
+            let why = format!("conflicts with node.id, which is {node}");
             Err(settings.reject("broker.id", why))
         }
         _ => Ok(()),
@@ -69,7 +69,7 @@ fn one_directory(text: &str) -> Result<String, String> {
         [directory] => Ok((*directory).to_owned()),
         [] => Err("expected a directory".to_owned()),
         all => Err(format!(
-            "these are {} directories, and this broker has one: name it, or join the disks below it",
+            "found {} directories, but only one is supported: choose one, or combine the disks into one volume",
             all.len()
         )),
     }
@@ -93,7 +93,7 @@ fn settle_addresses(settings: &mut Settings) -> Result<(), SettingsError> {
         for listener in &mut all {
             listener.address = with_host(&listener.address, &machine::host_name());
         }
-        // Judged under the name that its user knows.
+        // Validate here so that the error names the key that the user wrote.
         all.iter()
             .try_for_each(|listener| advertised(&listener.address).map(|_| ()))?;
         Ok(list(&all))
@@ -108,11 +108,11 @@ fn settle_addresses(settings: &mut Settings) -> Result<(), SettingsError> {
         Ok(list(&all))
     })?;
     if taken && !unnamed.is_empty() && !told {
-        // Kafka tells clients the machine's name then. Port 0 is the one that is listened on.
+        // Like Kafka, advertise the host name if the host is empty. Port 0 stands for the bound port.
         for listener in &mut unnamed {
             listener.address = format!("{}:0", machine::host_name());
         }
-        let (_, source) = settings.value("listen").expect("it was just set");
+        let (_, source) = settings.value("listen").expect("listen was set above");
         let source = source.clone();
         settings.put("advertise", list(&unnamed), source);
     }
@@ -128,13 +128,13 @@ fn with_host(address: &str, default_host: &str) -> String {
     }
 }
 
-/// This broker is its own controller. With others in its configuration it would be a cluster of its own
-/// beside theirs, and nobody would be told.
+/// Rejects configurations that name other controllers. This broker is its own controller, so it would silently form a
+/// separate cluster instead of joining theirs.
 fn check_controllers(settings: &Settings) -> Result<(), SettingsError> {
     if let Some(roles) = text(settings, "process.roles")
         && !items(roles).any(|role| role == "broker")
     {
-        let why = "this is a broker, and its own controller: it cannot be a controller alone";
+        let why = "controller-only nodes are not supported: the roles must include broker";
         return Err(settings.reject("process.roles", why.to_owned()));
     }
     let own_id = text(settings, "node.id").unwrap_or_default();
@@ -148,8 +148,7 @@ fn check_controllers(settings: &Settings) -> Result<(), SettingsError> {
         let other = elsewhere.or_else(|| controllers.get(1));
         if let Some(other) = other {
             let why = format!(
-                "`{other}` is another controller, and this broker is its own: it would not join that \
-                 cluster, but be one of its own beside it. Without {key} it starts so"
+                "`{other}` is another controller, but this broker can only be its own controller and would form a separate cluster. Remove {key} to run it standalone"
             );
             return Err(settings.reject(key, why));
         }
@@ -157,8 +156,8 @@ fn check_controllers(settings: &Settings) -> Result<(), SettingsError> {
     Ok(())
 }
 
-/// Whether HOST:PORT is on this machine, as far as can be told without asking for the host: it is called
-/// so, or clients are told the same host.
+/// Returns whether HOST:PORT refers to this machine, without a DNS lookup: the host is a local address, the host name,
+/// or a listener's host.
 fn is_here(settings: &Settings, address: &str) -> bool {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let host = host.trim_matches(['[', ']']);

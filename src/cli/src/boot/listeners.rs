@@ -1,5 +1,5 @@
-//! Lists of listeners, Kafka's and ours: `NAME://HOST:PORT,...`, where a name means a security protocol. Ours may
-//! leave the name out.
+//! Parses listener lists: `NAME://HOST:PORT,...`, where each name maps to a security protocol. Tailwater's own keys may
+//! omit the name.
 
 use std::collections::BTreeMap;
 
@@ -7,26 +7,26 @@ use tailwater_server::Protocol;
 
 use crate::settings::Settings;
 
-/// How names are to be read.
+/// The mapping from listener names to security protocols.
 pub(super) struct Listeners {
-    /// The security protocol that each name means.
+    /// The security protocol of each listener name.
     protocols: BTreeMap<String, String>,
-    /// The names of listeners for controllers, which are none of a broker's.
+    /// Names of controller listeners, which the broker ignores.
     controllers: Vec<String>,
 }
 
-/// Where clients come in.
+/// A client listener.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Listener {
-    /// In upper case, as Kafka compares it.
+    /// The listener name, in upper case as Kafka normalizes it.
     pub(super) name: String,
-    /// What it speaks.
+    /// The security protocol.
     pub(super) protocol: Protocol,
     /// HOST:PORT; the host may be empty.
     pub(super) address: String,
 }
 
-/// What stands between commas.
+/// Splits a comma-separated list into trimmed, non-empty items.
 pub(super) fn items(list: &str) -> impl Iterator<Item = &str> {
     list.split(',')
         .map(str::trim)
@@ -34,7 +34,7 @@ pub(super) fn items(list: &str) -> impl Iterator<Item = &str> {
 }
 
 impl Listeners {
-    /// How these settings want them to be read.
+    /// Reads the mapping from `settings`.
     pub(super) fn of(settings: &Settings) -> Self {
         let text = |name| settings.value(name).map(|(text, _)| text.trim());
         Self::new(
@@ -43,8 +43,8 @@ impl Listeners {
         )
     }
 
-    /// From `listener.security.protocol.map` and `controller.listener.names`. Without a map each name is the
-    /// protocol's own.
+    /// Builds the mapping from `listener.security.protocol.map` and `controller.listener.names`. Without a map, each
+    /// protocol name maps to itself.
     fn new(map: Option<&str>, controllers: Option<&str>) -> Self {
         const PROTOCOLS: &str =
             "PLAINTEXT:PLAINTEXT,SSL:SSL,SASL_PLAINTEXT:SASL_PLAINTEXT,SASL_SSL:SASL_SSL";
@@ -56,11 +56,11 @@ impl Listeners {
         }
     }
 
-    /// Those for clients, in their order; one at least, and no name twice. An address without a name is of a
-    /// listener that is called as `bare`, the protocol that it speaks.
+    /// Returns the client listeners in `list`, in order. There must be at least one, and names must be unique. An
+    /// address without a name uses the protocol `bare` and is named after it.
     ///
     /// # Errors
-    /// A sentence on the first that cannot be read.
+    /// Describes the first invalid entry.
     pub(super) fn for_clients(
         &self,
         list: &str,
@@ -73,15 +73,14 @@ impl Listeners {
             };
             if listeners.iter().any(|other| other.name == listener.name) {
                 return Err(format!(
-                    "{} is in it twice: a second listener needs a name of its own (NAME://HOST:PORT), and \
-                     listener.security.protocol.map what it speaks",
+                    "listener {} appears twice: give each listener a unique name (NAME://HOST:PORT) and map it to a protocol in listener.security.protocol.map",
                     listener.name
                 ));
             }
             listeners.push(listener);
         }
         match listeners.is_empty() {
-            true => Err("there is no listener for clients in it".to_owned()),
+            true => Err("at least one client listener is required".to_owned()),
             false => Ok(listeners),
         }
     }
@@ -97,13 +96,12 @@ impl Listeners {
         }
         let protocol = match (self.protocols.get(&name), bare) {
             (Some(protocol), _) => Protocol::from_name(protocol).ok_or_else(|| {
-                format!("listener.security.protocol.map says that {name} speaks {protocol}, which is no protocol")
+                format!("listener.security.protocol.map maps {name} to the unknown protocol {protocol}")
             })?,
             (None, Some(bare)) if bare.name() == name => bare,
             (None, _) => {
                 return Err(format!(
-                    "nothing says what {name} is: listener.security.protocol.map has no protocol for it, and \
-                     controller.listener.names does not name it"
+                    "unknown listener name {name}: add it to listener.security.protocol.map or controller.listener.names"
                 ));
             }
         };
@@ -115,7 +113,7 @@ impl Listeners {
     }
 }
 
-/// As it is written.
+/// Formats listeners as `NAME://HOST:PORT,...`.
 pub(super) fn list(listeners: &[Listener]) -> String {
     let item = |listener: &Listener| format!("{}://{}", listener.name, listener.address);
     listeners.iter().map(item).collect::<Vec<_>>().join(",")
@@ -150,7 +148,7 @@ mod tests {
         assert_eq!(protocols.collect::<Vec<_>>(), ["PLAINTEXT", "SASL_SSL"]);
         for (text, says) in [
             ("PLAINTEXT://:1", "listener.security.protocol.map"),
-            ("ODD://:1", "no protocol"),
+            ("ODD://:1", "unknown protocol"),
             ("h:1", "NAME://HOST:PORT"),
             ("INSIDE://:1,INSIDE://:2", "twice"),
         ] {

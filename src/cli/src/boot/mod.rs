@@ -1,5 +1,5 @@
-//! From settings to the server's typed configuration: defaults that depend on the machine, and
-//! every refusal that needs no disk.
+//! Converts settings to the server's typed configuration. Applies host-dependent defaults and performs all validation
+//! that does not need the data directory.
 
 mod clamp;
 mod entrances;
@@ -28,7 +28,7 @@ use crate::settings::{
     size, words,
 };
 
-/// Kafka's broker keys, as the `broker` crate knows them.
+/// The Kafka broker keys that the `broker` crate defines.
 pub(crate) struct KafkaKeys;
 
 impl BrokerKeys for KafkaKeys {
@@ -45,10 +45,10 @@ impl BrokerKeys for KafkaKeys {
     }
 }
 
-/// What the command line, the environment and the file say, Kafka's keys among them.
+/// Loads the settings, including Kafka's keys, from the configuration file, the environment and the command line.
 ///
 /// # Errors
-/// One sentence that names the key, its value and where it came from.
+/// A setting is invalid. The error names the key, its value and its source.
 pub(crate) fn settings(line: &CommandLine) -> Result<Settings, SettingsError> {
     settings_of(line, std::env::vars_os())
 }
@@ -63,36 +63,36 @@ fn settings_of(
     Ok(settings)
 }
 
-/// What was set and has no effect here: names in their order.
+/// Returns the sorted names of the Kafka keys that are set but have no effect in Tailwater.
 pub(crate) fn without_effect(config: &ServerConfig) -> Vec<String> {
     let settings = BrokerSettings::from_pairs(&config.broker).unwrap_or_default();
     settings.without_effect().map(str::to_owned).collect()
 }
 
-/// Kafka's broker keys that do something and have no other name here: name, default, text.
+/// Returns the name, default and description of each Kafka broker key that has an effect and no Tailwater equivalent.
 pub(crate) fn kafka_keys()
 -> impl Iterator<Item = (&'static str, Option<&'static str>, &'static str)> {
     BrokerSettings::documented().filter(|(name, _, _)| !from_kafka::READ_HERE.contains(name))
 }
 
 const WAL_BYTES_MIN: u64 = 32 << 20;
-/// As many of the largest as may be in flight fit one file of the smallest WAL, so that none waits for the
-/// file before its own. Single batches may be larger, and wait.
+/// Allowed WAL batch sizes. The maximum number of in-flight WAL batches of the maximum size fits in one file of the
+/// smallest WAL, so none has to wait for the previous file. A single record batch may be larger, and then waits.
 const COMMIT_BYTES: RangeInclusive<u64> = 16 << 10..=512 << 10;
 const COMMITS_IN_FLIGHT_MAX: usize = 4;
 const MEMORY_BYTES_MIN: u64 = 32 << 20;
 const SHARDS_MAX: u16 = 256;
-/// No disk syncs faster, and no client waits longer.
+/// Range of the latency target. No disk syncs faster than the minimum, and no client waits longer than the maximum.
 const LATENCY_TARGET_MIN: Duration = Duration::from_micros(10);
 const LATENCY_TARGET_MAX: Duration = Duration::from_secs(60);
 
-/// Kafka's key.
+/// Kafka's key for the connection limit.
 pub(crate) const CONNECTIONS_MAX: &str = "max.connections";
 
-/// The server's configuration.
+/// Builds the server's configuration.
 ///
 /// # Errors
-/// One sentence that names the key, its value and where it came from.
+/// A setting is invalid. The error names the key, its value and its source.
 pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, SettingsError> {
     let poll = poll(settings)?;
     let cpus = cpus(settings, poll)?;
@@ -112,8 +112,8 @@ pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, Setting
         wal_dir: settings.parse("wal-dir", directory)?,
         staging_dir: required(settings, "staging-dir", staging_dir)?,
         wal_bytes,
-        commit_bytes_max: required(settings, "commit-size", commit_size)?,
-        commits_in_flight_max: required(settings, "commits-in-flight", |text| {
+        commit_bytes_max: required(settings, "wal-batch-size", commit_size)?,
+        commits_in_flight_max: required(settings, "wal-max-in-flight", |text| {
             number(text, 1, COMMITS_IN_FLIGHT_MAX)
         })?,
         disk_reserve_bytes: required(settings, "disk-reserve", size)?,
@@ -195,10 +195,10 @@ fn first_line(file: &str) -> Result<Secret, String> {
     }
 }
 
-/// What is asked of operators on other machines.
+/// Builds the authentication and TLS settings of the admin API.
 ///
 /// # Errors
-/// One sentence.
+/// The admin settings are invalid or inconsistent, or the certificate cannot be loaded.
 pub(crate) fn admin_guard(settings: &Settings, config: &ServerConfig) -> Result<Guard, String> {
     let said = |error: SettingsError| error.to_string();
     let switch = |text: &str| words(text, &[("true", true), ("false", false)]);
@@ -213,7 +213,7 @@ pub(crate) fn admin_guard(settings: &Settings, config: &ServerConfig) -> Result<
     };
     if !encrypts {
         return match trust {
-            Some(_) => Err("admin-client-ca means something with admin-tls only".to_owned()),
+            Some(_) => Err("admin-client-ca requires admin-tls".to_owned()),
             None => Ok(guard),
         };
     }
@@ -223,7 +223,7 @@ pub(crate) fn admin_guard(settings: &Settings, config: &ServerConfig) -> Result<
         .filter_map(|listener| listener.tls.as_ref());
     let tls = listeners
         .next()
-        .ok_or("admin-tls needs a certificate, by tls-cert, and a listener that has it, too")?;
+        .ok_or("admin-tls requires tls-cert and a TLS listener that uses it")?;
     let tls = ServerTls {
         client_auth: if trust.is_some() {
             ClientAuth::Required
@@ -237,25 +237,25 @@ pub(crate) fn admin_guard(settings: &Settings, config: &ServerConfig) -> Result<
     Ok(guard)
 }
 
-/// Where operators are answered, if anywhere.
+/// Returns the admin API's address, if it is enabled.
 ///
 /// # Errors
-/// As [`server_config`].
+/// Same as [`server_config`].
 pub(crate) fn admin_address(settings: &Settings) -> Result<Option<SocketAddr>, SettingsError> {
     settings.parse("admin", listened)
 }
 
-/// Whether operators may see records.
+/// Returns whether the web console may show records.
 ///
 /// # Errors
-/// As [`server_config`].
+/// Same as [`server_config`].
 #[cfg(feature = "tools")]
 pub(crate) fn console_messages(settings: &Settings) -> Result<bool, SettingsError> {
     let switch = |text: &str| words(text, &[("true", true), ("false", false)]);
     required(settings, "console-messages", switch)
 }
 
-/// A key of the table that has a default.
+/// Parses a key that has a default, and therefore always has a value.
 fn required<T>(
     settings: &Settings,
     name: &str,
@@ -263,7 +263,7 @@ fn required<T>(
 ) -> Result<T, SettingsError> {
     settings
         .parse(name, parse)
-        .map(|value| value.expect("the table has a default for it"))
+        .map(|value| value.expect("the key has a default"))
 }
 
 fn at_least(text: &str, least: u64) -> Result<u64, String> {
@@ -292,8 +292,8 @@ fn directory(text: &str) -> Result<PathBuf, String> {
     }
 }
 
-/// Recorded for the next start, which may be made in another directory: so it is absolute, or lies in the
-/// data directory.
+/// Parses `staging-dir`. The path is persisted for the next startup, which may have a different working directory, so
+/// it is either absolute or relative to the data directory.
 fn staging_dir(text: &str) -> Result<Option<PathBuf>, String> {
     match text {
         "none" => return Ok(None),
@@ -319,7 +319,7 @@ fn poll(settings: &Settings) -> Result<Poll, SettingsError> {
     })
 }
 
-/// One core a shard: those named, or as many as `shards` says of those this process may use.
+/// Returns one CPU per shard, taken from `cpus` if set, otherwise from the CPUs available to this process.
 fn cpus(settings: &Settings, poll: Poll) -> Result<Vec<usize>, SettingsError> {
     let shards = settings.parse("shards", |text| number(text, 1, SHARDS_MAX))?;
     let usable = machine::usable_cpus();
@@ -327,7 +327,7 @@ fn cpus(settings: &Settings, poll: Poll) -> Result<Vec<usize>, SettingsError> {
         let cpus = cpu_list(text)?;
         match cpus.iter().find(|cpu| !usable.contains(cpu)) {
             Some(cpu) => Err(format!(
-                "core {cpu} is not one this process may use ({usable:?})"
+                "CPU {cpu} is not available to this process (available: {usable:?})"
             )),
             None => Ok(cpus),
         }
@@ -340,7 +340,7 @@ fn cpus(settings: &Settings, poll: Poll) -> Result<Vec<usize>, SettingsError> {
         });
     };
     if poll == Poll::Spin && usize::from(shards) > cores.len() {
-        // As an answer to the value, so that it says where that came from.
+        // Fail through the parser so that the error names the value's source.
         settings.parse("shards", |_| Err::<u16, _>(too_few_to_spin(cores)))?;
     }
     Ok(around(cores, shards))
@@ -348,13 +348,12 @@ fn cpus(settings: &Settings, poll: Poll) -> Result<Vec<usize>, SettingsError> {
 
 fn too_few_to_spin(cores: &[usize]) -> String {
     format!(
-        "with `--poll spin` each shard needs a core of its own, and there are {} ({cores:?}): one \
-         that spins never leaves it to another",
+        "with `--poll spin` each shard needs its own CPU, but only {} are available ({cores:?}): reduce --shards or use another poll mode",
         cores.len()
     )
 }
 
-/// `shards` cores out of `cpus`, going round when there are more shards than cores.
+/// Assigns `shards` shards to `cpus` round-robin.
 fn around(cpus: &[usize], shards: u16) -> Vec<usize> {
     cpus.iter()
         .copied()
@@ -374,8 +373,7 @@ fn connections_max(
     let (room, files) = machine::connections_max(shards, wal_bytes);
     if room == 0 {
         let reason = format!(
-            "the limit of open files, {files}, leaves no room for connections beside the logs' files: raise \
-             it (ulimit -n)"
+            "the open file limit of {files} is too low to allow any connections in addition to the log files: raise it with ulimit -n"
         );
         let source = settings
             .value(CONNECTIONS_MAX)
@@ -395,18 +393,18 @@ fn connections_max(
     Ok(asked.min(room))
 }
 
-/// Connection limits are Kafka's broker keys; the `broker` crate has checked their values.
+/// Validates Kafka's broker keys with the `broker` crate and extracts the connection limits.
 fn limits(
     settings: &Settings,
     broker: &BTreeMap<String, String>,
 ) -> Result<ConnectionLimits, SettingsError> {
-    // One by one, so that the sentence says which it was.
+    // Validate each key separately so that the error can name it and its source.
     for (name, value, source) in settings.broker_pairs() {
         let one = BTreeMap::from([(name.to_owned(), value.to_owned())]);
         BrokerSettings::from_pairs(&one)
-            .map_err(|error| Settings::bad(name, value, source, error.to_string()))?;
+            .map_err(|error| Settings::bad(name, value, source, reason_only(&error.to_string())))?;
     }
-    let checked = BrokerSettings::from_pairs(broker).expect("each was checked");
+    let checked = BrokerSettings::from_pairs(broker).expect("every key was validated above");
     Ok(ConnectionLimits {
         connections_max: checked.connections_max,
         connections_per_ip_max: checked.connections_per_ip_max,
@@ -417,8 +415,17 @@ fn limits(
     })
 }
 
-/// Has the broker copy topics. Unless it is told to, it then makes none by itself: a consumer that asked too early
-/// would take a name of the source's.
+/// Strips Kafka's `Invalid value V for configuration K: ` prefix, since a [`SettingsError`] already names both.
+fn reason_only(message: &str) -> String {
+    let reason = message
+        .strip_prefix("Invalid value ")
+        .and_then(|rest| rest.split_once(" for configuration "))
+        .and_then(|(_, rest)| rest.split_once(": "));
+    reason.map_or(message, |(_, reason)| reason).to_owned()
+}
+
+/// Configures shadowing. Automatic topic creation then defaults to off, because an early consumer could create a topic
+/// whose name a source topic needs.
 pub(crate) fn follow(config: &mut ServerConfig, shadow: Option<ShadowConfig>) {
     if shadow.is_some() {
         config

@@ -1,4 +1,4 @@
-//! Configurations made for Kafka, brought along.
+//! Tests of loading configurations that were written for Kafka.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -121,7 +121,7 @@ fn what_would_be_open_or_apart_is_refused_with_the_reason() {
     for (text, says) in [
         (
             "listeners=CONTROLLER://:9093",
-            "nothing says what CONTROLLER is",
+            "unknown listener name CONTROLLER",
         ),
         ("listeners=:9092", "NAME://HOST:PORT"),
         (
@@ -132,9 +132,9 @@ fn what_would_be_open_or_apart_is_refused_with_the_reason() {
             "listeners=PLAINTEXT://h:1\nadvertised.listeners=PLAINTEXT://h:99999",
             "from 0 to 65535",
         ),
-        ("log.dirs=/a,/b", "these are 2 directories"),
-        ("broker.id=1\nnode.id=2", "node.id is 2"),
-        ("process.roles=controller", "cannot be a controller alone"),
+        ("log.dirs=/a,/b", "found 2 directories"),
+        ("broker.id=1\nnode.id=2", "node.id, which is 2"),
+        ("process.roles=controller", "controller-only nodes are not supported"),
         (
             "controller.quorum.voters=1@a:9093,2@b:9093,3@c:9093\nnode.id=1",
             "`2@b:9093` is another",
@@ -187,7 +187,7 @@ fn a_key_that_kafka_does_not_have_either_is_refused_with_the_nearest_name() {
 
 #[test]
 fn no_key_is_spelled_like_a_variable_of_kubernetes() {
-    // Its values, each of which makes one of the names what it is.
+    // Kubernetes variables are recognized by name and value, so try each kind of value.
     for value in ["10.0.0.7", "9092", "tcp://10.0.0.7:9092", "tcp"] {
         let own = crate::settings::KEYS.iter().map(|key| key.name);
         for name in own.chain(BrokerSettings::names()) {
@@ -234,7 +234,7 @@ fn what_would_let_the_wrong_ones_in_is_refused() {
         ("listeners=SSL://h:1", "needs a certificate"),
         (
             "listeners=SASL_PLAINTEXT://localhost:1\nsasl.enabled.mechanisms=GSSAPI",
-            "GSSAPI is not spoken",
+            "GSSAPI is not supported",
         ),
         (
             "listeners=SASL_PLAINTEXT://localhost:1\nsasl.enabled.mechanisms=OAUTHBEARER",
@@ -257,7 +257,7 @@ fn what_would_let_the_wrong_ones_in_is_refused() {
     }
     let text = "listeners=SASL_PLAINTEXT://localhost:1";
     let config = server_config(&load_text(text, &[]).unwrap()).unwrap();
-    // A password would be sent as it is.
+    // PLAIN is not a default without TLS, because it would send passwords in clear text.
     assert_eq!(
         config.listeners[0].sasl.as_ref().unwrap().mechanisms,
         [Scram::Sha256, Scram::Sha512].map(Mechanism::Scram)
@@ -303,6 +303,8 @@ fn plug_ins_from_the_environment_are_rejected() {
     ] {
         let config = load_text("", &[(variable, "com.example.A")])
             .and_then(|settings| server_config(&settings).map_err(|error| error.to_string()));
-        assert!(config.unwrap_err().contains(variable));
+        let error = config.unwrap_err();
+        assert!(error.contains(variable), "{error}");
+        assert_eq!(error.matches("com.example.A").count(), 1, "{error}");
     }
 }

@@ -1,5 +1,5 @@
-//! `acls`: who may do what. A resource is written `topic:orders`, all that begin so `topic:orders-*`, and all there
-//! are `topic:*`.
+//! `acls`: lists, adds and removes ACLs. A resource is written as `topic:orders` (literal), `topic:orders-*` (prefix)
+//! or `topic:*` (wildcard).
 
 use clap::{Args, Subcommand};
 use serde_json::json;
@@ -10,26 +10,26 @@ use super::Usage;
 use super::output::{Column, Question};
 use super::plan::Execute;
 
-/// What to do with access rights.
+/// The `acls` subcommands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Acls {
-    /// List them
+    /// List ACLs
     List(List),
-    /// Let somebody do something
+    /// Add ACLs that allow operations on a resource
     Allow(Entry),
-    /// Keep somebody from doing something, whatever else allows it
+    /// Add ACLs that deny operations on a resource, overriding any that allow them
     Deny(Entry),
-    /// Take entries back, allowing or denying ones
+    /// Remove a principal's ACLs, both allow and deny
     Remove(Remove),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct List {
-    /// Only those of this user or role
-    #[arg(long, value_name = "NAME")]
+    /// Only list ACLs of this user or role
+    #[arg(long = "principal", value_name = "NAME")]
     of: Option<String>,
-    /// Only those of this resource, such as topic:orders
-    #[arg(long, value_name = "TYPE:NAME")]
+    /// Only list ACLs on this resource, such as topic:orders
+    #[arg(long = "resource", value_name = "TYPE:NAME")]
     on: Option<String>,
     #[command(flatten)]
     question: Question,
@@ -37,13 +37,14 @@ pub(crate) struct List {
 
 #[derive(Debug, Args)]
 pub(crate) struct Entry {
-    /// A user's name, User:* for all, or Role:NAME
+    /// User name, User:* for all users, or Role:NAME
+    #[arg(value_name = "PRINCIPAL")]
     who: String,
-    /// What, with commas between: read, write, create, delete, alter, describe, all, ...
+    /// Comma-separated operations: read, write, create, delete, alter, describe, all, ...
     operations: String,
-    /// With what: topic:orders, topic:orders-*, group:*, cluster, transactional-id:NAME
+    /// Resource: topic:orders, topic:orders-*, group:*, cluster or transactional-id:NAME
     resource: String,
-    /// From this address only
+    /// Client IP address that the ACLs apply to
     #[arg(long, default_value = "*")]
     host: String,
     #[command(flatten)]
@@ -52,9 +53,10 @@ pub(crate) struct Entry {
 
 #[derive(Debug, Args)]
 pub(crate) struct Remove {
-    /// Whose
+    /// User name, User:* or Role:NAME
+    #[arg(value_name = "PRINCIPAL")]
     who: String,
-    /// Only those of this resource
+    /// Only remove ACLs on this resource
     resource: Option<String>,
     #[command(flatten)]
     execute: Execute,
@@ -63,15 +65,15 @@ pub(crate) struct Remove {
 }
 
 const COLUMNS: [Column; 6] = [
-    Column("principal", "who"),
-    Column("permission", "whether they may or may not"),
-    Column("operation", "do what"),
-    Column("resource", "with what"),
-    Column("host", "from where"),
-    Column("pattern", "whether the resource's name is whole"),
+    Column("principal", "user or role"),
+    Column("permission", "allow or deny"),
+    Column("operation", "operation that is allowed or denied"),
+    Column("resource", "resource type and name"),
+    Column("host", "client IP address, or * for any"),
+    Column("pattern", "literal or prefixed"),
 ];
 
-/// `User:` is what nobody has to write.
+/// Adds the `User:` prefix to a name without a principal type.
 fn principal(who: &str) -> String {
     match who.contains(':') {
         true => who.to_owned(),
@@ -89,11 +91,11 @@ fn resource(text: &str) -> Result<(ResourceType, NamePattern, String), Usage> {
         .iter()
         .find(|of| of.name() == spelled(kind));
     let kind = *found.ok_or_else(|| {
-        Usage(format!("`{text}` is no resource: write topic:NAME, group:NAME, transactional-id:NAME or cluster"))
+        Usage(format!("invalid resource `{text}`: expected topic:NAME, group:NAME, transactional-id:NAME or cluster"))
     })?;
     let (pattern, name) = match (kind, name) {
         (ResourceType::Cluster, _) => (NamePattern::Literal, "kafka-cluster"),
-        (_, "") => return Err(Usage(format!("`{text}` has no name: {text}:* means all"))),
+        (_, "") => return Err(Usage(format!("resource `{text}` needs a name; use {text}:* for all"))),
         (_, "*") => (NamePattern::Literal, "*"),
         (_, name) => match name.strip_suffix('*') {
             Some(prefix) => (NamePattern::Prefixed, prefix),
@@ -103,7 +105,7 @@ fn resource(text: &str) -> Result<(ResourceType, NamePattern, String), Usage> {
     Ok((kind, pattern, name.to_owned()))
 }
 
-/// As [`resource`] reads it.
+/// Formats an ACL's resource in the syntax that [`resource`] parses.
 fn shown(acl: &Acl) -> String {
     let kind = acl.resource.name().to_lowercase().replace('_', "-");
     match (acl.resource, acl.pattern) {
@@ -124,7 +126,7 @@ impl Entry {
                     .map(|of| of.name().to_lowercase())
                     .collect();
                 Usage(format!(
-                    "`{word}` is no operation; there are {}",
+                    "unknown operation `{word}`: expected one of {}",
                     all.join(", ")
                 ))
             })?;
@@ -189,7 +191,7 @@ impl Acls {
                     let all = block_on(client.acls())?;
                     gone = picked(all, Some(&remove.who), remove.resource.as_deref())?;
                     if gone.is_empty() {
-                        anyhow::bail!("{} has no such entry", principal(&remove.who));
+                        anyhow::bail!("no matching ACLs for {}", principal(&remove.who));
                     }
                     Ok(rows(&gone))
                 })?;

@@ -1,4 +1,4 @@
-//! `bundle`: all that a report of a fault needs, in one file, without records and secrets.
+//! `bundle`: writes diagnostics for a bug report to one file, without records or secrets.
 
 use std::path::PathBuf;
 
@@ -11,10 +11,10 @@ use super::operators::Operators;
 use super::output::Question;
 use crate::escape::notice;
 
-/// See the module.
+/// Arguments of `bundle`.
 #[derive(Debug, Args)]
 pub(crate) struct Bundle {
-    /// The file
+    /// Output file
     #[arg(
         short,
         long,
@@ -28,7 +28,7 @@ pub(crate) struct Bundle {
     question: Question,
 }
 
-/// Configurations whose names have one of these are told without their values.
+/// The value of a configuration is omitted if its name contains one of these.
 const SECRET: [&str; 6] = ["password", "secret", "jaas", "token", "credential", ".key"];
 
 fn is_secret(name: &str) -> bool {
@@ -36,7 +36,7 @@ fn is_secret(name: &str) -> bool {
     SECRET.iter().any(|word| name.contains(word))
 }
 
-/// What it is, or why it could not be had.
+/// Returns the value, or an object that says why it is unavailable.
 fn either(had: anyhow::Result<Value>) -> Value {
     had.unwrap_or_else(|error| json!({"missing": format!("{error:#}")}))
 }
@@ -53,7 +53,7 @@ impl Bundle {
                 (config.name, json!(value))
             });
             let partitions = topic.partitions.iter().map(|partition| {
-                json!({"leader": partition.leader, "replicas": partition.replicas, "in_sync": partition.in_sync})
+                json!({"leader": partition.leader, "replicas": partition.replicas, "isr": partition.in_sync})
             });
             let of = json!({
                 "partitions": partitions.collect::<Vec<_>>(),
@@ -93,7 +93,7 @@ impl Bundle {
             "ready": either(self.text("/readyz")),
             "metrics": either(self.text("/metrics")),
             "latency": either(self.operators.json("/v1/latency?percentile=50,99,99.9,100")),
-            "latency_of_the_last_minute": either(self.operators.json("/v1/latency?last=60")),
+            "latency_last_minute": either(self.operators.json("/v1/latency?last=60")),
             "slowest": either(self.operators.json("/v1/slow")),
             "connections": either(self.operators.json("/v1/connections")),
         });
@@ -101,7 +101,7 @@ impl Bundle {
         std::fs::write(&self.output, text).with_context(|| self.output.display().to_string())?;
         let output = self.output.display();
         notice!(
-            "written to {output}: names of topics, groups and clients, no records and no secrets"
+            "wrote {output}; it contains topic, group and client names, but no records or secrets"
         );
         Ok(())
     }

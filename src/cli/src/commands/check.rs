@@ -1,5 +1,5 @@
-//! `check`: one answer for cron and monitoring, with the exit codes of Nagios: 0 well, 1 warning, 2 critical,
-//! 3 unknown.
+//! `check`: health checks for cron and monitoring systems, with Nagios exit codes: 0 OK, 1 WARNING, 2 CRITICAL, 3
+//! UNKNOWN.
 
 use std::io::Write as _;
 
@@ -11,27 +11,27 @@ use super::operators::{Operators, duration};
 use super::output::{Column, Output};
 use super::target::Target;
 
-/// What is looked at.
+/// The `check` subcommands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Check {
-    /// How many records a group is behind
+    /// Check a consumer group's total lag, in records
     Lag {
-        /// The group
+        /// Consumer group
         group: String,
         #[command(flatten)]
         bounds: Bounds,
         #[command(flatten)]
         target: Target,
     },
-    /// How long requests take, in ms
+    /// Check request latency at a percentile, in milliseconds
     Latency {
-        /// The percentile, as in p99.9
+        /// Percentile, such as p99.9
         #[arg(default_value = "p99.9")]
         percentile: String,
-        /// The API, by Kafka's name
+        /// Kafka API name
         #[arg(long, default_value = "Produce")]
         api: String,
-        /// Of the last 5m, say
+        /// Time window, such as 30s, 5m or 1h
         #[arg(long, default_value = "5m")]
         last: String,
         #[command(flatten)]
@@ -39,40 +39,40 @@ pub(crate) enum Check {
         #[command(flatten)]
         operators: Operators,
     },
-    /// How full the fullest log directory is, in percent
+    /// Check the disk usage of the fullest log directory, in percent
     Disk {
         #[command(flatten)]
         bounds: Bounds,
         #[command(flatten)]
         target: Target,
     },
-    /// Whether clients are served
+    /// Check that the broker is ready to serve clients
     Ready {
         #[command(flatten)]
         operators: Operators,
     },
 }
 
-/// What is too much.
+/// Warning and critical thresholds.
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct Bounds {
-    /// From here on it is a warning
+    /// Report WARNING at or above this value
     #[arg(long, value_name = "N")]
     warn: Option<f64>,
-    /// From here on it is critical
+    /// Report CRITICAL at or above this value
     #[arg(long, value_name = "N")]
     crit: Option<f64>,
 }
 
 const COLUMNS: [Column; 2] = [
     Column("state", "OK, WARNING, CRITICAL or UNKNOWN"),
-    Column("found", "what was found, and behind a bar its figure"),
+    Column("message", "description of the result, followed by `|` and Nagios performance data"),
 ];
 
 const WELL: u8 = 0;
 const WARNING: u8 = 1;
 const CRITICAL: u8 = 2;
-/// Nothing can be said, as after a mistake in what was asked.
+/// Exit code when the state cannot be determined, including after a usage error.
 pub(crate) const UNKNOWN: u8 = 3;
 
 impl Bounds {
@@ -87,7 +87,7 @@ impl Bounds {
 }
 
 impl Check {
-    /// Prints one line. The exit code.
+    /// Runs the check, prints one line and returns the exit code.
     pub(super) fn run(&self, output: &Output) -> u8 {
         if output.is_help() {
             return output
@@ -120,12 +120,12 @@ impl Check {
                 let mut client = target.connect()?;
                 let lag = block_on(client.lag(group))?;
                 if lag.is_empty() {
-                    anyhow::bail!("group {group} has committed nothing");
+                    anyhow::bail!("group {group} has no committed offsets");
                 }
                 let lag: i64 = lag.values().map(|lag| lag.offsets()).sum();
                 Ok((
                     bounds.judge(lag as f64),
-                    format!("group {group} is {lag} records behind | lag={lag}"),
+                    format!("group {group} has a lag of {lag} records | lag={lag}"),
                 ))
             }
             Check::Latency {
@@ -139,8 +139,8 @@ impl Check {
                 let last = seconds(last)?;
                 let path = format!("/v1/latency?api={api}&percentile={percentile}&last={last}");
                 let answer = operators.json(&path)?;
-                let Some(nanos) = answer["apis"][0]["percentiles"][0]["below"].as_u64() else {
-                    return Ok((WELL, format!("there was no {api}")));
+                let Some(nanos) = answer["apis"][0]["percentiles"][0]["upper_bound_ns"].as_u64() else {
+                    return Ok((WELL, format!("no {api} requests in this period")));
                 };
                 let ms = nanos as f64 / 1e6;
                 let shown = duration(nanos);
@@ -151,21 +151,21 @@ impl Check {
             Check::Disk { bounds, target } => {
                 let used = block_on(target.connect()?.fullest_disk())?;
                 let Some((broker, used)) = used else {
-                    anyhow::bail!("the brokers do not tell how large their disks are");
+                    anyhow::bail!("the brokers do not report their disk sizes");
                 };
                 let percent = (used * 100.0).round();
                 Ok((
                     bounds.judge(percent),
-                    format!("broker {broker} has used {percent}% | used={percent}%"),
+                    format!("disk of broker {broker} is {percent}% full | used={percent}%"),
                 ))
             }
             Check::Ready { operators } => {
                 let (status, text) = operators.get("/readyz")?;
                 let code = match status {
                     200 => WELL,
-                    // With a sentence: 503 alone is also what the HTTP client calls an answer that is no HTTP.
+                    // Require a body, because the HTTP client also reports 503 for a response that is not HTTP.
                     503 if !text.trim().is_empty() => CRITICAL,
-                    _ => anyhow::bail!("no broker answers operators there"),
+                    _ => anyhow::bail!("unexpected response: this address is not a Tailwater admin API"),
                 };
                 Ok((code, text.trim().to_owned()))
             }

@@ -1,4 +1,4 @@
-//! Completion of commands, topics and groups.
+//! Shell completion of commands, topics and groups.
 
 use std::ffi::OsStr;
 use std::io::Write as _;
@@ -13,16 +13,16 @@ use super::Usage;
 use super::target::{Blocking, Target};
 use super::terminal::is_shell_word;
 
-/// The variable by which a shell asks.
+/// The environment variable through which a shell requests completions.
 const ASKED_BY: &str = "COMPLETE";
 
-/// How long whoever presses the tabulator waits for a broker.
+/// Timeout of broker requests during tab completion.
 const PATIENCE: Duration = Duration::from_millis(500);
 
-/// See the module.
+/// Arguments of `completions`.
 #[derive(Debug, Args)]
 pub(crate) struct Completions {
-    /// bash, zsh, fish or elvish, as in: source <(tailwater completions bash)
+    /// Shell: bash, zsh, fish or elvish. Example: source <(tailwater completions bash)
     shell: String,
 }
 
@@ -30,14 +30,14 @@ impl Completions {
     pub(super) fn run(&self) -> anyhow::Result<()> {
         let shells = Shells::builtins();
         let shell = shells.completer(&self.shell);
-        let shell = shell.ok_or_else(|| Usage(format!("no completion for {}", self.shell)))?;
+        let shell = shell.ok_or_else(|| Usage(format!("unsupported shell `{}`: expected bash, zsh, fish or elvish", self.shell)))?;
         let mut script = Vec::new();
         shell.write_registration(ASKED_BY, "tailwater", "tailwater", "tailwater", &mut script)?;
         Ok(std::io::stdout().lock().write_all(&script)?)
     }
 }
 
-/// Answers a shell that asks for completions, and ends then.
+/// If a shell is requesting completions, prints them and exits.
 pub(crate) fn complete(command: fn() -> clap::Command) {
     CompleteEnv::with_factory(command).var(ASKED_BY).complete();
 }
@@ -61,7 +61,7 @@ fn known(current: &OsStr, names: fn(&mut Blocking) -> Vec<String>) -> Vec<Comple
     names.map(CompletionCandidate::new).collect()
 }
 
-/// Completes a topic's name.
+/// Returns a completer for topic names.
 pub(super) fn topics() -> ArgValueCompleter {
     ArgValueCompleter::new(|current: &OsStr| {
         known(current, |client| {
@@ -71,7 +71,7 @@ pub(super) fn topics() -> ArgValueCompleter {
     })
 }
 
-/// Completes a group's name.
+/// Returns a completer for group names.
 pub(super) fn groups() -> ArgValueCompleter {
     ArgValueCompleter::new(|current: &OsStr| {
         known(current, |client| {

@@ -1,4 +1,4 @@
-//! `connections`: who is connected, what each has asked, and what it holds.
+//! `connections`: lists client connections with their traffic and memory use.
 
 use clap::{Args, ValueEnum};
 use serde_json::Value;
@@ -6,7 +6,7 @@ use serde_json::Value;
 use super::operators::{Operators, us};
 use super::output::{Column, Output};
 
-/// What comes first.
+/// The sort key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum By {
     Rate,
@@ -17,10 +17,10 @@ enum By {
     Idle,
 }
 
-/// See the module.
+/// Arguments of `connections`.
 #[derive(Debug, Args)]
 pub(crate) struct Connections {
-    /// What comes first
+    /// Sort by this column, in descending order
     #[arg(long, value_enum, default_value = "rate")]
     by: By,
     #[command(flatten)]
@@ -30,24 +30,18 @@ pub(crate) struct Connections {
 }
 
 const COLUMNS: [Column; 12] = [
-    Column("peer", "its address"),
-    Column("client", "its name for itself"),
-    Column("shard", "which serves it"),
-    Column("open_s", "for so many seconds"),
-    Column(
-        "idle_s",
-        "seconds in which nothing happened; none while a request is in flight",
-    ),
-    Column("rate", "requests that were answered in the last second"),
-    Column("requests", "all that were answered"),
-    Column("received", "bytes that came"),
-    Column("sent", "bytes that went"),
-    Column("held", "bytes of memory that others may wait for"),
-    Column(
-        "slow",
-        "of the slowest requests of the last minutes, those of clients with its name",
-    ),
-    Column("worst_us", "the slowest of them"),
+    Column("peer", "client address"),
+    Column("client", "client ID"),
+    Column("shard", "shard that serves the connection"),
+    Column("open_s", "seconds since the connection was opened"),
+    Column("idle_s", "seconds since the last activity; empty while a request is in flight"),
+    Column("requests_per_s", "requests completed in the last second"),
+    Column("requests", "total requests completed"),
+    Column("bytes_received", "total bytes received"),
+    Column("bytes_sent", "total bytes sent"),
+    Column("memory_bytes", "request and response memory held by the connection"),
+    Column("slow_requests", "number of recent slow requests with this client ID"),
+    Column("max_us", "latency of the slowest of those requests, in microseconds"),
 ];
 
 impl Connections {
@@ -57,18 +51,18 @@ impl Connections {
         }
         let mut answer = self.operators.json("/v1/connections")?;
         let Value::Array(mut all) = answer["connections"].take() else {
-            anyhow::bail!("the broker's answer has no connections");
+            anyhow::bail!("invalid response from the admin API: `connections` is missing");
         };
         for one in &mut all {
-            one["rate"] = one["a_second"]["requests"].take();
-            one["worst_us"] = us(&one["worst"]);
+            one["requests_per_s"] = one["per_second"]["requests"].take();
+            one["max_us"] = us(&one["max_duration_ns"]);
         }
         let by = match self.by {
-            By::Rate => "rate",
+            By::Rate => "requests_per_s",
             By::Requests => "requests",
-            By::Received => "received",
-            By::Sent => "sent",
-            By::Held => "held",
+            By::Received => "bytes_received",
+            By::Sent => "bytes_sent",
+            By::Held => "memory_bytes",
             By::Idle => "idle_s",
         };
         all.sort_by_key(|one| std::cmp::Reverse(one[by].as_u64()));

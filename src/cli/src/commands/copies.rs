@@ -1,6 +1,7 @@
-//! A topic as a file: a first line that says what it is, then its records as JSON, each partition in order.
+//! `topics export` and `topics import`. An export file has a header line that describes the topic, then one JSON record
+//! per line, in order within each partition.
 //!
-//! What comes back is the same records in the same partitions, whatever their bytes; offsets begin anew.
+//! An import restores the same records to the same partitions, byte for byte. Offsets are not preserved.
 
 use std::fs::{File, OpenOptions};
 use std::io::{BufRead, BufReader, BufWriter, IsTerminal, Read, Write};
@@ -25,10 +26,10 @@ use super::{TOPIC_UNKNOWN, completions, json};
 
 #[derive(Debug, Args)]
 pub(crate) struct Export {
-    /// The topic
+    /// Topic name
     #[arg(add = completions::topics())]
     topic: String,
-    /// The file [default: standard output]
+    /// Output file [default: standard output]
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
     #[command(flatten)]
@@ -37,9 +38,9 @@ pub(crate) struct Export {
 
 #[derive(Debug, Args)]
 pub(crate) struct Import {
-    /// The file, - for standard input
+    /// File to import, or - for standard input
     file: PathBuf,
-    /// Under this name [default: the one it had]
+    /// Destination topic [default: the exported topic's name]
     #[arg(long)]
     topic: Option<String>,
     #[command(flatten)]
@@ -49,20 +50,17 @@ pub(crate) struct Import {
 }
 
 const IMPORTED: [Column; 4] = [
-    Column("topic", "its name"),
-    Column("partitions", "how many it has, or would get"),
-    Column(
-        "exists",
-        "whether it is there already: then records are added to it",
-    ),
-    Column("configs", "those it would get"),
+    Column("topic", "topic name"),
+    Column("partitions", "partition count of the existing or new topic"),
+    Column("exists", "whether the topic already exists, in which case records are appended"),
+    Column("configs", "configuration overrides for a new topic"),
 ];
 
-/// Ends the process by the first signal that comes, without leaving the file.
+/// Spawns a thread that deletes `file` and terminates the process on the first signal.
 fn remove_at(mut signals: Signals, file: PathBuf) -> std::io::Result<()> {
     let remove = move || {
         for signal in signals.forever() {
-            // A file that has got its last name meanwhile is whole, and stays.
+            // If the file has already been renamed to its final name, it is complete and is kept.
             let _ = std::fs::remove_file(&file);
             let _ = signal_hook::low_level::emulate_default_handler(signal);
         }
@@ -73,12 +71,12 @@ fn remove_at(mut signals: Signals, file: PathBuf) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Atomically there when it is whole, unless it is standard output.
+/// Calls `fill` to write to `path` or standard output. A regular file appears atomically, once it is complete.
 fn written(
     path: Option<&Path>,
     fill: impl FnOnce(&mut dyn Write) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    // Only a file is replaced: a device or a pipe is written to.
+    // Only regular files are replaced by renaming; devices and pipes are written directly.
     let is_file = |path: &&Path| path.metadata().map_or(true, |there| there.is_file());
     let path = path.filter(|path| path.as_os_str() != "-");
     let Some(path) = path.filter(is_file) else {
@@ -101,7 +99,7 @@ fn written(
     partial.push(".partial");
     let partial = PathBuf::from(partial);
     let named = || path.display().to_string();
-    // Before the file is there: a signal waits until the thread that removes the file has begun.
+    // Register signals before creating the file, so that they are queued until the cleanup thread is running.
     let signals = Signals::new([SIGINT, SIGTERM])?;
     let mut out = BufWriter::new(File::create(&partial).with_context(named)?);
     remove_at(signals, partial.clone())?;
@@ -110,13 +108,13 @@ fn written(
         std::fs::rename(&partial, path).with_context(named)
     });
     if done.is_err() {
-        // The first error is the one to tell.
+        // Report the original error, not a failure to clean up.
         let _ = std::fs::remove_file(&partial);
     }
     done
 }
 
-/// How far a copy is, for whoever watches.
+/// A record counter, shown if standard error is a terminal.
 struct Progress {
     records: u64,
     told: Instant,
@@ -155,7 +153,7 @@ impl Export {
             Some(file) => self.question.change(&file.to_string_lossy(), |target| {
                 self.export(target).map(|()| true)
             }),
-            // Standard output has the export itself, which is lines of JSON.
+            // The export itself goes to standard output, so print nothing else there.
             None => self.export(&self.question.target),
         }
     }
@@ -209,15 +207,15 @@ impl Import {
         Ok(BufReader::with_capacity(1 << 20, from))
     }
 
-    /// What the first line says: an export's definition, or the topic of a record as `consume --format jsonl`
-    /// prints it. Whether it is the former.
+    /// Parses the first line, which is an export header or a record from `consume --format jsonl`. Returns the topic,
+    /// and whether the line is a header.
     fn definition(&self, line: &str) -> anyhow::Result<(NewTopic, bool)> {
         let first: Value = serde_json::from_str(line).unwrap_or_default();
         let is_export = first["export"].is_object();
         let of = if is_export { &first["export"] } else { &first };
         let name = of["topic"].as_str().with_context(|| {
             let file = self.file.display();
-            format!("{file} has no records of a topic: its first line says none")
+            format!("{file} is not a topic export: its first line has no topic name")
         })?;
         let configs = of["configs"].as_object().into_iter().flatten();
         let configs =
@@ -233,7 +231,7 @@ impl Import {
         Ok((topic, is_export))
     }
 
-    /// How many partitions the topic has, if it is there. It has to have those of the records.
+    /// Returns the topic's partition count, if it exists. Fails if it has fewer partitions than the export.
     fn partitions(client: &mut Blocking, topic: &NewTopic) -> anyhow::Result<Option<usize>> {
         let count = match block_on(client.topic(&topic.name)) {
             Ok(there) => there.partitions.len(),
@@ -246,8 +244,7 @@ impl Import {
         if let Some(needed) = needed.filter(|needed| *needed > count) {
             let (name, word, more) = (&topic.name, shell_word(&topic.name), needed - count);
             anyhow::bail!(
-                "{name} has {count} partitions, and the records were in {needed}: \
-                 `tailwater topics add-partitions {word} {more}` comes first"
+                "topic {name} has {count} partitions, but the export needs {needed}: run `tailwater topics add-partitions {word} {more}` first"
             );
         }
         Ok(Some(count))
@@ -289,15 +286,15 @@ impl Import {
             is_export,
             &mut progress,
         );
-        // Also after a fault: whoever goes on has to know from where.
+        // Flush after an error too, so that the reported count tells the user where to resume.
         block_on(producer.flush())?;
         let records = progress.records;
         progress.end();
-        sent.with_context(|| format!("{records} records are written"))
+        sent.with_context(|| format!("import failed after {records} records were imported"))
     }
 }
 
-/// Sends the record of each line. An export ends with a line that says how many there are.
+/// Produces one record per line. An export ends with a trailer line that contains the record count.
 fn send(
     producer: &mut Producer<Thread>,
     topic: &str,
@@ -311,7 +308,7 @@ fn send(
         if is_export && line.starts_with("{\"exported\":") {
             let last: Value = serde_json::from_str(&line)?;
             let whole = last["exported"] == progress.records;
-            anyhow::ensure!(whole, "the file had {} records", last["exported"]);
+            anyhow::ensure!(whole, "record count mismatch: the file's trailer says {} records", last["exported"]);
             return Ok(());
         }
         let (partition, record) =
@@ -319,6 +316,6 @@ fn send(
         block_on(producer.send(&topic, partition, &record))?;
         progress.add();
     }
-    anyhow::ensure!(!is_export, "the file is cut off: its last line is missing");
+    anyhow::ensure!(!is_export, "the file is truncated: its trailer line is missing");
     Ok(())
 }

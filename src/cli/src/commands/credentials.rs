@@ -1,5 +1,5 @@
-//! How a client shows who it is: settings by Kafka's names, with librdkafka's beside them. Secrets are named by
-//! where they are (`file:PATH`, `env:NAME`, `command:WORDS`), and read when they are needed.
+//! Client security settings, under both their Java and librdkafka names. Secrets can be given by reference
+//! (`file:PATH`, `env:NAME`, `command:WORDS`) and are read only when needed.
 
 use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
@@ -26,7 +26,7 @@ const SECRETS: &[&str] = &[
     "ssl.key.pem",
 ];
 
-/// Whether it says where a secret is, and is none itself.
+/// Returns whether `value` is a reference to a secret instead of a literal secret.
 pub(super) fn is_reference(value: &str) -> bool {
     let places = ["file:", "env:", "command:"];
     places.iter().any(|place| value.starts_with(place))
@@ -40,18 +40,18 @@ pub(super) fn warn_of_command_line_secret(argument: &str) {
     );
 }
 
-/// Refuses what a profile must not keep.
+/// Rejects a setting that contains a literal secret, which must not be stored in a profile.
 pub(super) fn check_kept(setting: &str) -> Result<(), Usage> {
     let (key, value) = setting.split_once('=').unwrap_or((setting, ""));
     match SECRETS.contains(&key) && !is_reference(value) {
         true => Err(Usage(format!(
-            "a profile keeps no secrets: write {key}=file:PATH, {key}=env:NAME or {key}=command:WORDS"
+            "a profile cannot store secrets: use {key}=file:PATH, {key}=env:NAME or {key}=command:WORDS"
         ))),
         false => Ok(()),
     }
 }
 
-/// The secret that a value names, or is.
+/// Resolves a secret reference, or returns the literal value.
 pub(super) fn secret(value: &str) -> anyhow::Result<Secret> {
     let text = if let Some(path) = value.strip_prefix("file:") {
         let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {path}"))?;
@@ -62,16 +62,16 @@ pub(super) fn secret(value: &str) -> anyhow::Result<Secret> {
         value.with_context(|| format!("the variable {name} is not set, or is not UTF-8"))?
     } else if let Some(words) = value.strip_prefix("command:") {
         let words = shlex::split(words).unwrap_or_default();
-        let (program, arguments) = words.split_first().context("command: names no program")?;
+        let (program, arguments) = words.split_first().context("`command:` must be followed by a program")?;
         let output = Command::new(program)
             .args(arguments)
             .stderr(Stdio::inherit())
             .output();
         let output = output.with_context(|| format!("cannot run {program}"))?;
         if !output.status.success() {
-            bail!("{program} has failed: {}", output.status);
+            bail!("{program} failed: {}", output.status);
         }
-        let text = String::from_utf8(output.stdout).context("a secret is text")?;
+        let text = String::from_utf8(output.stdout).context("the secret command's output is not UTF-8")?;
         text.trim_end_matches(['\r', '\n']).to_owned()
     } else {
         value.to_owned()
@@ -79,12 +79,12 @@ pub(super) fn secret(value: &str) -> anyhow::Result<Secret> {
     Ok(Secret(text))
 }
 
-/// What settings say of security, by their names.
+/// The security settings, by canonical key name.
 #[derive(Default)]
 pub(super) struct Credentials(BTreeMap<String, String>);
 
 impl Credentials {
-    /// Takes a setting if it is one of these; an unknown one is refused by who asks.
+    /// Stores a security setting. Returns `false` if `key` is not one; the caller handles unknown keys.
     pub(super) fn take(&mut self, key: &str, value: &str) -> bool {
         let name = match key {
             "sasl.mechanisms" => "sasl.mechanism",
@@ -113,7 +113,7 @@ impl Credentials {
             | "ssl.cipher.suites"
             | "ssl.crl.location"
             | "enable.ssl.certificate.verification" => key,
-            // What the file itself says, or Java alone needs.
+            // Ignored: the store type is detected from the file, and only Java needs the handler class.
             "ssl.truststore.type" | "ssl.keystore.type" | "sasl.login.callback.handler.class" => {
                 return true;
             }
@@ -131,7 +131,7 @@ impl Credentials {
         self.text(key).map(secret).transpose()
     }
 
-    /// Has a client do as they say.
+    /// Applies the TLS and SASL settings to a client configuration.
     pub(super) fn apply(&self, config: &mut Config) -> anyhow::Result<()> {
         let protocol = self
             .text("security.protocol")
@@ -139,7 +139,7 @@ impl Credentials {
             .to_uppercase();
         let Some(Protocol { encrypts, logs_in }) = Protocol::from_name(&protocol) else {
             let text = format!(
-                "security.protocol={protocol}: PLAINTEXT, SSL, SASL_PLAINTEXT and SASL_SSL are"
+                "invalid security.protocol {protocol}: expected PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL"
             );
             return Err(Usage(text).into());
         };
@@ -249,7 +249,7 @@ impl Credentials {
             }),
             _ => {
                 let text = format!(
-                    "sasl.mechanism={mechanism}: SCRAM-SHA-256, SCRAM-SHA-512, PLAIN and OAUTHBEARER are spoken"
+                    "unsupported sasl.mechanism {mechanism}: expected SCRAM-SHA-256, SCRAM-SHA-512, PLAIN or OAUTHBEARER"
                 );
                 Err(Usage(text).into())
             }

@@ -1,8 +1,8 @@
-//! Bytes that have no letter of their own.
+//! Backslash escapes in format strings.
 
 use super::Usage;
 
-/// The bytes of a text with `\n`, `\t`, `\r`, `\0`, `\\` and `\xFF`.
+/// Decodes the escapes `\n`, `\t`, `\r`, `\0`, `\\` and `\xFF`.
 pub(super) fn unescaped(text: &str) -> Result<Vec<u8>, Usage> {
     let mut bytes = Vec::new();
     let mut rest = text.chars();
@@ -21,11 +21,11 @@ pub(super) fn unescaped(text: &str) -> Result<Vec<u8>, Usage> {
             Some('x') => {
                 let digits: String = rest.by_ref().take(2).collect();
                 let byte = u8::from_str_radix(&digits, 16);
-                byte.map_err(|_| Usage(format!("`\\x{digits}` is no byte")))?
+                byte.map_err(|_| Usage(format!("invalid escape `\\x{digits}`: expected two hexadecimal digits")))?
             }
             other => {
                 let shown = other.map_or(String::new(), String::from);
-                return Err(Usage(format!("`\\{shown}` stands for nothing")));
+                return Err(Usage(format!("unknown escape `\\{shown}`")));
             }
         });
     }

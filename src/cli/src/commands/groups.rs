@@ -1,4 +1,4 @@
-//! `groups`: who reads what, how far behind, and from where on.
+//! `groups`: lists, describes, resets and deletes consumer groups, and shows their lag.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,27 +16,27 @@ use super::target::Blocking;
 use super::{Usage, completions};
 use crate::escape::notice;
 
-/// What to do with groups.
+/// The `groups` subcommands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Groups {
-    /// List them
+    /// List consumer groups
     List {
         #[command(flatten)]
         question: Question,
     },
-    /// Show a group's members and their partitions
+    /// Show a group's members and their assigned partitions
     Describe(One),
-    /// Show how far a group is behind, in records and in time
+    /// Show a group's lag per partition, in offsets and seconds
     Lag(One),
-    /// Have a group without members read from another place on
+    /// Reset the committed offsets of an inactive consumer group
     Reset(Reset),
-    /// Delete groups without members, with what they have committed
+    /// Delete inactive consumer groups and their committed offsets
     Delete(Delete),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct One {
-    /// The group
+    /// Consumer group
     #[arg(add = completions::groups())]
     group: String,
     #[command(flatten)]
@@ -45,13 +45,13 @@ pub(crate) struct One {
 
 #[derive(Debug, Args)]
 pub(crate) struct Reset {
-    /// The group
+    /// Consumer group
     #[arg(add = completions::groups())]
     group: String,
-    /// Where it goes on: start, end, an offset, -5 or +5 from where it is, @TIME
-    #[arg(long, value_name = "PLACE", allow_hyphen_values = true)]
+    /// New position: start, end, an offset, -5 or +5 (relative to the committed offset), or @TIME
+    #[arg(long, value_name = "OFFSET", allow_hyphen_values = true)]
     to: String,
-    /// Of this topic; of one that it has not read, all partitions [default: all that it has read]
+    /// Reset all partitions of this topic; may be repeated [default: all partitions with committed offsets]
     #[arg(long, add = completions::topics())]
     topic: Vec<String>,
     #[command(flatten)]
@@ -62,7 +62,7 @@ pub(crate) struct Reset {
 
 #[derive(Debug, Args)]
 pub(crate) struct Delete {
-    /// The groups
+    /// Consumer groups to delete
     #[arg(required = true, add = completions::groups())]
     groups: Vec<String>,
     #[command(flatten)]
@@ -72,49 +72,46 @@ pub(crate) struct Delete {
 }
 
 const LIST: [Column; 3] = [
-    Column("group", "its name"),
-    Column("state", "Stable, Empty, ..."),
-    Column("protocol", "classic or consumer"),
+    Column("group", "group ID"),
+    Column("state", "group state: Stable, Empty, ..."),
+    Column("protocol", "group protocol: classic or consumer"),
 ];
 
 const MEMBERS: [Column; 6] = [
-    Column("member", "its id"),
-    Column("client", "its name for itself"),
-    Column("host", "its machine"),
-    Column("partitions", "what it reads"),
-    Column("state", "the group's"),
-    Column("assignor", "how partitions are given out"),
+    Column("member", "member ID"),
+    Column("client", "client ID"),
+    Column("host", "client host"),
+    Column("partitions", "assigned partitions"),
+    Column("state", "group state"),
+    Column("assignor", "partition assignment strategy"),
 ];
 
 const LAG: [Column; 6] = [
-    Column("topic", "its name"),
-    Column("partition", "its index"),
-    Column("committed", "the offset that the group goes on from"),
-    Column("end", "the offset of the next record to come"),
-    Column("lag", "offsets between them, and about so many records"),
-    Column(
-        "behind",
-        "seconds since the first record that is not read came",
-    ),
+    Column("topic", "topic name"),
+    Column("partition", "partition number"),
+    Column("committed_offset", "offset at which the group resumes"),
+    Column("log_end_offset", "offset of the next record to be written"),
+    Column("lag", "log end offset minus committed offset"),
+    Column("lag_seconds", "age of the oldest unconsumed record, in seconds"),
 ];
 
 const RESET: [Column; 4] = [
-    Column("topic", "its name"),
-    Column("partition", "its index"),
-    Column("from", "the offset that the group would go on from"),
-    Column("to", "the one that it goes on from afterwards"),
+    Column("topic", "topic name"),
+    Column("partition", "partition number"),
+    Column("current_offset", "committed offset before the reset"),
+    Column("new_offset", "committed offset after the reset"),
 ];
 
 const DELETED: [Column; 3] = [
-    Column("group", "its name"),
-    Column("state", "whether it has members"),
-    Column("committed", "partitions that it has committed offsets of"),
+    Column("group", "group ID"),
+    Column("state", "group state; only empty groups can be deleted"),
+    Column("partitions", "number of partitions with committed offsets"),
 ];
 
-/// A partition, the offset that a group goes on from, if not -1, and the one that it is to.
+/// A partition, its committed offset (-1 if none) and its new offset.
 type Change = ((Arc<str>, i32), i64, i64);
 
-/// An offset of each of these partitions; the end where no record is that young.
+/// Looks up the offset at `when` for each partition. Returns the end offset if no record is that recent.
 fn offsets(client: &mut Blocking, of: &Committed, when: When) -> anyhow::Result<Committed> {
     let wanted: Vec<_> = of
         .keys()
@@ -124,7 +121,7 @@ fn offsets(client: &mut Blocking, of: &Committed, when: When) -> anyhow::Result<
     Ok(of.keys().cloned().zip(found).collect())
 }
 
-/// For how long, in seconds, each partition's next record has waited for the group; of those that have one.
+/// Returns the age in seconds of the oldest unconsumed record, for each partition that has one.
 pub(super) fn behind(
     client: Blocking,
     lag: &BTreeMap<(Arc<str>, i32), Lag>,
@@ -190,7 +187,7 @@ impl One {
         let rows = |client: &mut Blocking| {
             let lag = block_on(client.lag(&self.group))?;
             if lag.is_empty() {
-                // It says whether there is such a group.
+                // This fails if the group does not exist.
                 block_on(client.describe_group(&self.group))?;
             }
             let behind = behind(self.question.target.connect()?, &lag)?;
@@ -211,7 +208,7 @@ impl One {
 }
 
 impl Reset {
-    /// Where the group would go on without this.
+    /// Returns the committed offsets of the selected partitions, with -1 where there is none.
     fn places(&self, client: &mut Blocking) -> anyhow::Result<Committed> {
         let mut committed = block_on(client.committed(&self.group))?;
         if self.topic.is_empty() {
@@ -228,15 +225,15 @@ impl Reset {
         Ok(committed)
     }
 
-    /// Each partition with the offset that the group goes on from now, if it has one, and then.
+    /// Returns each selected partition with its current and new offset.
     fn changes(&self, client: &mut Blocking) -> anyhow::Result<Vec<Change>> {
         let Range { from: to, to: None } = Range::parse(&self.to, &Zoned::now())? else {
-            return Err(Usage("--to takes one place, no range".to_owned()).into());
+            return Err(Usage("--to takes a single offset or time, not a range".to_owned()).into());
         };
         let now = self.places(client)?;
         if now.is_empty() {
             let group = &self.group;
-            anyhow::bail!("group {group} has committed nothing: --topic says what it shall read");
+            anyhow::bail!("group {group} has no committed offsets: select a topic with --topic");
         }
         let first = offsets(client, &now, When::Earliest)?;
         let end = offsets(client, &now, When::Latest)?;
@@ -298,7 +295,7 @@ impl Reset {
             });
             let members: Vec<String> = members.collect();
             let (group, members) = (&self.group, members.join(", "));
-            notice!("group {group} has members, who have to stop first: {members}");
+            notice!("group {group} has members, which must be stopped first: {members}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `info`: who is there.
+//! `info`: lists the cluster's brokers.
 
 use clap::Args;
 use serde_json::json;
@@ -7,7 +7,7 @@ use tailwater_client::block_on;
 use super::output::{Column, Question};
 use super::target::Blocking;
 
-/// See the module.
+/// Arguments of `info`.
 #[derive(Debug, Args)]
 pub(crate) struct Info {
     #[command(flatten)]
@@ -15,12 +15,12 @@ pub(crate) struct Info {
 }
 
 const COLUMNS: [Column; 6] = [
-    Column("broker", "its id"),
-    Column("address", "where clients are told that it is"),
-    Column("rack", "where it stands"),
-    Column("controller", "whether it leads the cluster"),
-    Column("leads", "partitions that it leads"),
-    Column("cluster", "the cluster's id"),
+    Column("broker", "broker ID"),
+    Column("address", "advertised address"),
+    Column("rack", "rack ID"),
+    Column("controller", "whether this broker is the controller"),
+    Column("leader_count", "number of partitions that this broker leads"),
+    Column("cluster", "cluster ID"),
 ];
 
 impl Info {

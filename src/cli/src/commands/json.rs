@@ -1,7 +1,7 @@
-//! Records as JSON, and back: the same bytes, whatever they are.
+//! Lossless conversion between records and JSON.
 //!
-//! `{"topic", "partition", "offset", "timestamp", "key", "value", "headers": [{"key", "value"}]}`. Bytes that
-//! are text are a string, others `{"base64": "..."}`; what is null stays so.
+//! The format is `{"topic", "partition", "offset", "timestamp", "key", "value", "headers": [{"key", "value"}]}`. UTF-8
+//! bytes become a string, other bytes become `{"base64": "..."}`, and null stays null.
 
 use std::io::Write;
 
@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize, Serializer};
 use serde_json::value::RawValue;
 use tailwater_client::{Header, Record};
 
-/// Bytes as JSON has them; those that are JSON themselves as they are, if that is wanted.
+/// Serializer for optional bytes. If the flag is set, bytes that are valid JSON are embedded as JSON.
 struct Written<'a>(Option<&'a Bytes>, AsItIs);
 
 type AsItIs = bool;
@@ -82,7 +82,7 @@ fn written<'a>(
     }
 }
 
-/// Writes a record's line.
+/// Writes a record as one line of JSON.
 pub(super) fn write_record(
     out: &mut impl Write,
     topic: &str,
@@ -94,13 +94,13 @@ pub(super) fn write_record(
     Ok(out.write_all(b"\n")?)
 }
 
-/// The same, but that a key or value that is JSON can be looked into.
+/// Returns a record as JSON in which keys and values that are valid JSON are embedded, for use with jq.
 pub(super) fn looked_into(topic: &str, partition: i32, record: &Record) -> String {
     let text = serde_json::to_string(&written(topic, partition, record, true));
-    text.expect("text, numbers and lists are JSON")
+    text.expect("a record always serializes to JSON")
 }
 
-/// A line as it is read. What others call their fields is no record of ours, and would lose its value.
+/// A parsed input line. Unknown fields are rejected, because JSON in another format would silently lose its data.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Read<'a> {
@@ -127,7 +127,7 @@ struct ReadHeader<'a> {
     value: &'a RawValue,
 }
 
-/// Text, `{"base64": ...}` or null; nothing of other kinds.
+/// Decodes a string, `{"base64": ...}` or null. Returns `None` for any other JSON value.
 fn to_bytes(json: &RawValue) -> anyhow::Result<Option<Option<Bytes>>> {
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
@@ -146,7 +146,7 @@ fn to_bytes(json: &RawValue) -> anyhow::Result<Option<Option<Bytes>>> {
     })
 }
 
-/// A record and the partition that it names, if it does.
+/// Parses a line into a record and its partition, if it specifies one.
 pub(super) fn to_record(line: &str) -> anyhow::Result<(Option<i32>, Record)> {
     let of: Read<'_> = serde_json::from_str(line)?;
     let plain = |json: &RawValue, what: &str| {
@@ -154,13 +154,13 @@ pub(super) fn to_record(line: &str) -> anyhow::Result<(Option<i32>, Record)> {
         bytes.with_context(|| format!("`{what}` is neither a string nor {{\"base64\": ...}}"))
     };
     let headers = of.headers.unwrap_or_default().into_iter().map(|header| {
-        let key = plain(header.key, "key of a header")?;
+        let key = plain(header.key, "header key")?;
         Ok(Header {
             key: key.context("a header has no key")?,
-            value: plain(header.value, "value of a header")?,
+            value: plain(header.value, "header value")?,
         })
     });
-    // What others write as it is: the value's own text.
+    // Any other JSON value is used verbatim as the record's value.
     let own_text = || Some(Bytes::copy_from_slice(of.value.get().as_bytes()));
     let key = of.key.map(|key| plain(key, "key")).transpose()?;
     let now = || Timestamp::now().as_millisecond();

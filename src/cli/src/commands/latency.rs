@@ -1,4 +1,4 @@
-//! `latency`: in which stages the time of requests went.
+//! `latency`: shows request latency broken down by stage.
 
 use std::time::{Duration, Instant};
 
@@ -12,24 +12,24 @@ use super::output::{Column, Output};
 use super::target::Target;
 use crate::escape::notice;
 
-/// See the module.
+/// Arguments of `latency`.
 #[derive(Debug, Args)]
 pub(crate) struct Latency {
-    /// The API, by Kafka's name [default: Produce; of the slowest all]
+    /// Kafka API name [default: Produce; with --slow, all APIs]
     api: Option<String>,
-    /// The percentile, as in p99.9
+    /// Percentile, such as p99.9
     #[arg(default_value = "p99")]
     percentile: String,
-    /// Of the last so many seconds, up to an hour [default: since the start]
+    /// Time window, such as 30s or 5m, up to 1h [default: since startup]
     #[arg(long, value_name = "TIME")]
     last: Option<String>,
-    /// Of this shard alone
+    /// Only include requests on this shard
     #[arg(long)]
     shard: Option<u16>,
-    /// The slowest requests of the last minutes instead, each with its client
+    /// List the N slowest recent requests with their clients instead
     #[arg(long, value_name = "N", num_args = 0..=1, default_missing_value = "20")]
     slow: Option<usize>,
-    /// What this very client measures instead, with so many requests
+    /// Measure round-trip latency from this client with N Metadata requests instead
     #[arg(long, value_name = "N", num_args = 0..=1, default_missing_value = "1000", conflicts_with = "slow")]
     probe: Option<u32>,
     #[command(flatten)]
@@ -41,33 +41,30 @@ pub(crate) struct Latency {
 }
 
 const STAGES: [Column; 4] = [
-    Column("stage", "where the time went"),
-    Column(
-        "us",
-        "how long, on average of the requests at that percentile",
-    ),
-    Column("share", "of all of it, in percent"),
-    Column("took", "drawn"),
+    Column("stage", "request processing stage"),
+    Column("duration_us", "average time in this stage for requests at the percentile, in microseconds"),
+    Column("percent", "percentage of the total latency"),
+    Column("chart", "waterfall chart"),
 ];
 
 const SLOW: [Column; 7] = [
-    Column("took_us", "how long the request took"),
-    Column("api", "what it asked"),
-    Column("about", "the partition"),
-    Column("client", "its client's name for itself"),
-    Column("shard", "where it was"),
-    Column("stage", "where most of the time went"),
-    Column("stage_us", "how much"),
+    Column("duration_us", "request latency, in microseconds"),
+    Column("api", "Kafka API name"),
+    Column("partition", "topic and partition of the request"),
+    Column("client", "client ID"),
+    Column("shard", "shard that handled the request"),
+    Column("stage", "longest stage"),
+    Column("stage_us", "time in the longest stage, in microseconds"),
 ];
 
 const PROBE: [Column; 2] = [
-    Column("percentile", "of the requests"),
-    Column("us", "from sending one until its answer was there"),
+    Column("percentile", "percentile of the probe requests"),
+    Column("duration_us", "round-trip time, in microseconds"),
 ];
 
-/// Seconds of `1m`, `90`, `1h`.
+/// Parses a duration such as `90`, `1m` or `1h` into seconds.
 pub(super) fn seconds(text: &str) -> Result<u64, Usage> {
-    let wrong = || Usage(format!("`{text}` is no time: write 30s, 1m or 1h"));
+    let wrong = || Usage(format!("invalid duration `{text}`: expected a value such as 30s, 1m or 1h"));
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let count: u64 = digits.parse().map_err(|_| wrong())?;
     let unit = match text.get(digits.len()..) {
@@ -79,7 +76,7 @@ pub(super) fn seconds(text: &str) -> Result<u64, Usage> {
     count.checked_mul(unit).ok_or_else(wrong)
 }
 
-/// A bar that begins where the one before has ended.
+/// Draws one bar of the waterfall chart, starting where the previous bar ends.
 fn bar(before: u64, nanos: u64, all: u64) -> String {
     const WIDTH: u64 = 40;
     let scaled = |nanos: u64| (nanos * WIDTH).div_ceil(all.max(1));
@@ -88,7 +85,7 @@ fn bar(before: u64, nanos: u64, all: u64) -> String {
     repeat(" ", from) + &repeat("#", to.saturating_sub(from).max(1))
 }
 
-/// Stages with their times, in the order in which a request passes them, as rows.
+/// Returns one table row per stage, in processing order.
 pub(super) fn waterfall(stages: &Value) -> Vec<Vec<Value>> {
     let order = tailwater_shards::Stage::ALL.iter();
     let passed = order
@@ -112,7 +109,7 @@ pub(super) fn waterfall(stages: &Value) -> Vec<Vec<Value>> {
     rows
 }
 
-/// Prints where one request's time went.
+/// Prints the time spent in each stage as a waterfall chart.
 pub(super) fn print_waterfall(output: &Output, stages: &Value) -> anyhow::Result<()> {
     output.print(&STAGES, waterfall(stages))
 }
@@ -148,18 +145,18 @@ impl Latency {
         let api = &answer["apis"][0];
         let at = &api["percentiles"][0];
         let Some(requests) = api["requests"].as_u64() else {
-            anyhow::bail!("there was no {api_name} in that time");
+            anyhow::bail!("no {api_name} requests in this period");
         };
         let since = match answer["since"]["seconds"].as_u64() {
-            Some(seconds) => format!("the last {seconds} s"),
-            None => "all since the start".to_owned(),
+            Some(seconds) => format!("in the last {seconds} s"),
+            None => "since startup".to_owned(),
         };
         let edge = |name: &str| duration(at[name].as_u64().unwrap_or(0));
         notice!(
-            "{} requests, {since}; p{percentile} is {} to {}",
+            "{} requests {since}; p{percentile} is between {} and {}",
             requests,
-            edge("from"),
-            edge("below")
+            edge("lower_bound_ns"),
+            edge("upper_bound_ns")
         );
         print_waterfall(&self.output, &at["stages"])
     }
@@ -176,9 +173,9 @@ impl Latency {
             let (stage, nanos) = longest(&slow["stages"]).unwrap_or(("", 0));
             let us = |nanos: u64| json!(nanos / 1_000);
             vec![
-                us(slow["took"].as_u64().unwrap_or(0)),
+                us(slow["duration_ns"].as_u64().unwrap_or(0)),
                 slow["api"].clone(),
-                slow["about"].clone(),
+                slow["partition"].clone(),
                 slow["client"].clone(),
                 slow["shard"].clone(),
                 json!(stage),
@@ -219,10 +216,10 @@ mod tests {
 
     #[test]
     fn stages_follow_each_other_and_sum_up() {
-        let stages = json!({"sync": 600, "check": 100, "write": 300, "nothing": 5});
+        let stages = json!({"wal_fsync": 600, "validate": 100, "wal_write": 300, "nothing": 5});
         let rows = waterfall(&stages);
         let names: Vec<&Value> = rows.iter().map(|row| &row[0]).collect();
-        assert_eq!(names, ["check", "write", "sync"]);
+        assert_eq!(names, ["validate", "wal_write", "wal_fsync"]);
         let drawn: Vec<&str> = rows.iter().filter_map(|row| row[3].as_str()).collect();
         assert_eq!(
             drawn,
@@ -234,7 +231,7 @@ mod tests {
         );
         assert!(
             waterfall(&json!({"read": 0})).is_empty(),
-            "nothing went there"
+            "stages with zero time are omitted"
         );
     }
 

@@ -1,8 +1,8 @@
-//! The commands that speak to a running cluster, of any broker that speaks Kafka's protocol.
+//! The client commands. They work with any broker that implements the Kafka protocol.
 //!
-//! What a command was asked for goes to standard output, everything else to standard error. Exit codes: 0
-//! done, 1 refused or a problem found, 2 wrong usage, 3 no answer in time; who is interrupted ends by the
-//! signal, which shells show as 130.
+//! Results go to standard output and everything else to standard error. Exit codes: 0 success, 1 request rejected or
+//! problem found, 2 usage error, 3 no response in time. An interrupted command terminates by the signal, which shells
+//! report as 130.
 
 // Commands print text from brokers and other clients: use `notice!` and `TerminalSafe`, which escape it.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
@@ -53,87 +53,87 @@ pub(crate) use orders::keep_ordering;
 pub(crate) use shadow::Source;
 pub(crate) use terminal::shell_word;
 
-/// Kafka's code for a topic that is not there.
+/// Kafka's UNKNOWN_TOPIC_OR_PARTITION error code.
 const TOPIC_UNKNOWN: i16 = 3;
 
-/// Refused, or a problem found.
+/// Exit code when a request is rejected or a problem is found.
 const REFUSED: u8 = 1;
 const WRONG_USAGE: u8 = 2;
 const NO_ANSWER: u8 = 3;
-/// What shells show of who was ended by SIGINT.
+/// The exit status that shells report after SIGINT.
 const INTERRUPTED: i32 = 130;
 
-/// What can be asked of a cluster.
+/// A Kafka-compatible broker with predictable tail latency
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Show the cluster's brokers
+    /// List the cluster's brokers
     Info(info::Info),
-    /// List, describe, create, change, delete, copy topics
+    /// List, describe, create, alter, delete, export and import topics
     #[command(subcommand)]
     Topics(topics::Topics),
-    /// List, describe, reset, delete consumer groups
+    /// List, describe, reset and delete consumer groups
     #[command(subcommand)]
     Groups(groups::Groups),
-    /// Write records: a value, lines of standard input or a file, or made up ones
+    /// Produce records from an argument, standard input, a file or a template
     Produce(produce::Produce),
-    /// Read records, up to what is there now or following what comes
+    /// Consume and print records from a topic
     Consume(consume::Consume),
-    /// Show what the broker does now: by shard, stage, partition, client or group
+    /// Show live broker activity by shard, stage, partition, client or group
     Top(top::Top),
-    /// Show in which stages the time of requests went
+    /// Show request latency broken down by stage
     Latency(latency::Latency),
-    /// Show who is connected, what each has asked, and what it holds
+    /// List client connections with their traffic and memory use
     Connections(connections::Connections),
-    /// Show each partition with its leader, its records and what was slow about it
+    /// List partitions with their throughput, size and slow requests
     Partitions(top::Partitions),
-    /// Write all that a report of a fault needs into one file
+    /// Write diagnostics for a bug report to a file
     Bundle(bundle::Bundle),
-    /// Say whether lag, latency, disk or readiness are within bounds, for cron and monitoring
+    /// Check lag, latency, disk usage or readiness, with Nagios exit codes
     Check {
         #[command(subcommand)]
         check: check::Check,
         #[command(flatten)]
         output: output::Output,
     },
-    /// List, add, remove users who log in with a password
+    /// List, add and remove SASL users
     #[command(subcommand)]
     Users(users::Users),
-    /// List, give, take back what users may do
+    /// List, add and remove ACLs
     #[command(subcommand)]
     Acls(acls::Acls),
-    /// List, set how much users, clients and addresses may use
+    /// List and set quotas for users, client IDs and IP addresses
     #[command(subcommand)]
     Quotas(quotas::Quotas),
-    /// List, make, end tokens by which programs log in for a user
+    /// List, create and expire delegation tokens
     #[command(subcommand)]
     Tokens(tokens::Tokens),
-    /// Run a broker that copies live topics of any Kafka; see how far they are, verify and promote them
+    /// Run a broker that mirrors topics from another Kafka cluster, or monitor, verify and promote those topics
     #[command(subcommand)]
     Shadow(shadow::Shadow),
-    /// Keep names for clusters
+    /// Manage named connection profiles
     Profile {
         #[command(subcommand)]
         profile: profiles::Profile,
         #[command(flatten)]
         output: output::Output,
     },
-    /// Type commands one after the other
+    /// Run commands in an interactive shell
     Shell(shell::Shell),
-    /// Print what a shell needs to complete commands, topics and groups
+    /// Print a shell completion script
     Completions(completions::Completions),
 }
 
-/// A mistake in what the user wrote.
+/// A usage error: invalid arguments or settings.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct Usage(pub(crate) String);
 
-/// Nobody answers, or not in time.
+/// The broker is unreachable or did not respond in time.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct Silence(pub(crate) String);
 
-/// Whoever reads the output has gone.
+/// Returns whether the error means that the reader of standard output has closed the pipe.
 fn is_closed_pipe(error: &anyhow::Error) -> bool {
     let mut io = error
         .chain()
@@ -141,7 +141,7 @@ fn is_closed_pipe(error: &anyhow::Error) -> bool {
     io.any(|error| error.kind() == ErrorKind::BrokenPipe) && error.downcast_ref::<Error>().is_none()
 }
 
-/// The credentials of all users of the broker that a client's settings name.
+/// Lists the SCRAM credentials of all users, connecting with the client properties file `settings`.
 pub(crate) fn credentials_of(
     settings: &std::path::Path,
 ) -> anyhow::Result<Vec<tailwater_client::KnownCredential>> {
@@ -160,7 +160,7 @@ fn exit_code(error: &anyhow::Error) -> u8 {
     }
 }
 
-/// Carries a command out. The exit code.
+/// Runs a command and returns its exit code.
 pub(crate) fn run(command: &Command) -> u8 {
     let done = match command {
         Command::Info(info) => info.run(),
@@ -185,7 +185,7 @@ pub(crate) fn run(command: &Command) -> u8 {
     };
     match done {
         Ok(()) => 0,
-        // As `head` does: it has seen enough.
+        // The reader, such as `head`, has all the output it wants.
         Err(error) if is_closed_pipe(&error) => 0,
         Err(error) => {
             notice!("tailwater: {error:#}");
@@ -197,7 +197,7 @@ pub(crate) fn run(command: &Command) -> u8 {
     }
 }
 
-/// What to do about it, where that is known.
+/// Returns a hint on how to fix the error, if one is known.
 fn next_step(error: &anyhow::Error) -> Option<&'static str> {
     const NO_LEADER: i16 = 5;
     const TOPIC_EXISTS: i16 = 36;
@@ -205,26 +205,25 @@ fn next_step(error: &anyhow::Error) -> Option<&'static str> {
     let error = error.downcast_ref::<Error>()?;
     let step = match error {
         Error::Unreachable { .. } => {
-            "`tailwater serve` starts a broker; -b HOST:PORT names another one"
+            "start a broker with `tailwater serve`, or select another one with -b HOST:PORT"
         }
         Error::Misdirected { .. } => {
-            "the broker has to tell clients an address that they reach: its --advertise, or \
-             advertised.listeners of a Kafka"
+            "the broker must advertise an address that clients can reach: set --advertise (advertised.listeners in Kafka)"
         }
         Error::NotKafka { .. } => {
-            "is it another port, or one that wants TLS? -X security.protocol=SASL_SSL, or -F FILE with a client's settings"
+            "check the port; if it requires TLS, use -X security.protocol=SASL_SSL or a client properties file (-F FILE)"
         }
         Error::NotEncrypted { .. } => {
             "check the CA (ssl.truststore.location or ssl.ca.location), that the broker's certificate has \
              this host name, and the client certificate (ssl.keystore.location) if one is required"
         }
         _ => match error.code() {
-            Some(TOPIC_UNKNOWN) => "`tailwater topics list` shows which there are",
+            Some(TOPIC_UNKNOWN) => "list the existing topics with `tailwater topics list`",
             Some(NO_LEADER) => {
-                "`tailwater topics describe` shows who leads what; -p names the other partitions"
+                "check the partition leaders with `tailwater topics describe`, or select other partitions with -p"
             }
             Some(LOGIN_FAILED) => "check the credentials; the broker's log has the reason",
-            Some(TOPIC_EXISTS) => "`tailwater topics alter` changes it",
+            Some(TOPIC_EXISTS) => "use `tailwater topics alter` to change the existing topic",
             _ => return None,
         },
     };

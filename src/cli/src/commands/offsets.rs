@@ -1,24 +1,24 @@
-//! Which records are meant: `start`, `end`, `-5`, `+5`, `100:200`, `@-1m:end`, `@2026-01-15T14:30`.
+//! Parses offset and time ranges: `start`, `end`, `-5`, `+5`, `100:200`, `@-1m:end`, `@2026-01-15T14:30`.
 
 use jiff::Zoned;
 
 use super::{Usage, times};
 
-/// A place in every partition.
+/// A position, resolved separately in each partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum OffsetSpec {
     Start,
     End,
-    /// Before so many records from the end.
+    /// This many records before the end.
     BeforeEnd(u64),
-    /// After so many records from the start.
+    /// This many records after the start.
     AfterStart(u64),
     Offset(i64),
-    /// The first record of that Unix time in ms, or after it.
+    /// The first record at or after this Unix time in milliseconds.
     At(i64),
 }
 
-/// From one place to another; to where there is an end now if that is `None`.
+/// A range of positions. If `to` is `None`, the range ends at the current end offset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Range {
     pub(super) from: OffsetSpec,
@@ -44,7 +44,7 @@ impl Range {
 fn place(text: &str) -> Result<OffsetSpec, Usage> {
     let wrong = || {
         Usage(format!(
-            "`{text}` is no offset: write start, end, 100, 100:200, -5 (the last five), +5 (after five), or @ and a time"
+            "invalid offset `{text}`: expected start, end, 100, 100:200, -5 (last five), +5 (skip five) or @TIME"
         ))
     };
     let count = |text: &str| text.parse::<u64>().map_err(|_| wrong());
@@ -61,7 +61,8 @@ fn place(text: &str) -> Result<OffsetSpec, Usage> {
     }
 }
 
-/// A time has colons, too: the first at which both sides are times divides them.
+/// Parses a time or a time range. Times contain colons too, so a range is split at the first colon that leaves a valid
+/// time on both sides.
 fn between_times(text: &str, now: &Zoned) -> Result<Range, Usage> {
     let at = |text: &str| match text {
         "end" => Ok(OffsetSpec::End),

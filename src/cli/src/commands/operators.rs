@@ -1,4 +1,4 @@
-//! The broker's port for operators: what `serve --admin` answers.
+//! A client for the broker's admin HTTP API (`serve --admin`).
 
 use std::time::Duration;
 
@@ -8,38 +8,38 @@ use serde_json::Value;
 
 use super::{Silence, Usage, credentials};
 
-/// How long it may take to answer.
+/// Timeout of one request.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
-/// The variable that says where the token is.
-const TOKEN: &str = "TAILWATER_OPERATORS_TOKEN";
+/// The environment variable with the admin API token or a reference to it.
+const TOKEN: &str = "TAILWATER_ADMIN_API_TOKEN";
 const UNAUTHORIZED: u16 = 401;
 
-/// Where it is.
+/// The address of the admin API.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Operators {
-    /// Where the broker answers operators: what `serve --admin` was given [default: TAILWATER_OPERATORS, or 127.0.0.1:9644]
+    /// Address of the broker's admin API (`serve --admin`) [default: $TAILWATER_ADMIN_URL, or 127.0.0.1:9644]
     #[arg(long, value_name = "HOST:PORT")]
     admin: Option<String>,
 }
 
 impl Operators {
     fn address(&self) -> String {
-        let variable = std::env::var("TAILWATER_OPERATORS").ok();
+        let variable = std::env::var("TAILWATER_ADMIN_URL").ok();
         let address = self.admin.clone().or(variable);
         address.unwrap_or_else(|| "127.0.0.1:9644".to_owned())
     }
 
-    /// Status and text of a path.
+    /// Sends a GET request and returns the status and body.
     pub(super) fn get(&self, path: &str) -> anyhow::Result<(i32, String)> {
         let address = self.address();
-        // A name that a user has written may have letters that no address has.
+        // User input may contain characters that are not valid in a URL.
         let path: String = path
             .chars()
             .map(|c| if c.is_ascii_graphic() { c } else { '?' })
             .collect();
         let nobody = |error: String| {
             Silence(format!(
-                "nobody answers operators at {address}: `tailwater serve --admin {address}` does ({error})"
+                "cannot reach the admin API at {address} ({error}); enable it with `tailwater serve --admin {address}`"
             ))
         };
         let token = std::env::var(TOKEN)
@@ -51,13 +51,13 @@ impl Operators {
         let (status, text) = asked.map_err(nobody)?;
         if status == UNAUTHORIZED {
             let sentence =
-                format!("operators at {address} have to show a token: {TOKEN}=file:PATH names it");
+                format!("the admin API at {address} requires a token: set {TOKEN}=file:PATH");
             return Err(anyhow::Error::msg(sentence));
         }
         Ok((status.into(), text))
     }
 
-    /// What a path says, as JSON.
+    /// Sends a GET request and parses the JSON response.
     pub(super) fn json(&self, path: &str) -> anyhow::Result<Value> {
         match self.get(path)? {
             (200, text) => Ok(serde_json::from_str(&text)?),
@@ -66,14 +66,14 @@ impl Operators {
             }
             (_, sentence) if !sentence.trim().is_empty() => bail!("{}", sentence.trim()),
             (status, _) => bail!(
-                "{} answers with status {status}, as no broker does",
+                "unexpected HTTP status {status} from {}; check that this is a Tailwater admin API",
                 self.address()
             ),
         }
     }
 }
 
-/// Of a metric, each shard's value.
+/// Returns each shard's value of a metric from Prometheus text.
 pub(super) fn of_shards(metrics: &str, name: &str) -> Vec<f64> {
     let prefix = format!("{name}{{shard=\"");
     let lines = metrics.lines().filter(|line| line.starts_with(&prefix));
@@ -81,13 +81,13 @@ pub(super) fn of_shards(metrics: &str, name: &str) -> Vec<f64> {
     values.collect()
 }
 
-/// Microseconds of an answer's nanoseconds.
+/// Converts a JSON number from nanoseconds to microseconds.
 pub(super) fn us(nanos: &Value) -> Value {
     let nanos = nanos.as_u64();
     nanos.map_or(Value::Null, |nanos| (nanos / 1_000).into())
 }
 
-/// Nanoseconds as people read them.
+/// Formats nanoseconds in a readable unit.
 pub(super) fn duration(nanos: u64) -> String {
     match nanos {
         0..10_000 => format!("{nanos} ns"),
@@ -97,7 +97,7 @@ pub(super) fn duration(nanos: u64) -> String {
     }
 }
 
-/// The stage that took longest, of an object of stages.
+/// Returns the longest stage in a JSON object of stage times.
 pub(super) fn longest(stages: &Value) -> Option<(&str, u64)> {
     let stages = stages.as_object()?.iter();
     let stages = stages.map(|(name, nanos)| (name.as_str(), nanos.as_u64().unwrap_or(0)));

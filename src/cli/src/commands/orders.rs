@@ -1,4 +1,4 @@
-//! Data for a playground: ten orders a second, until the broker ends.
+//! Demo data for the playground: ten orders per second until the broker stops.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use super::produce::MadeUp;
 const ORDER: &str = r#"{"id":{{i}},"item":"{{choice:lamp:chair:table:shelf:rug}}","count":{{random:1:5}},"price":{{random:5:400}},"at":"{{time}}"}"#;
 const CUSTOMER: &str = "customer-{{random:1:50}}";
 
-/// Writes orders to the topic `orders` of a broker on this machine.
+/// Creates the topic `orders` on the local broker and produces to it until an error occurs.
 pub(crate) fn keep_ordering(addr: SocketAddr) -> anyhow::Result<()> {
     let address = Address {
         host: match addr.ip().is_unspecified() {

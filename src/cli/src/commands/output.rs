@@ -1,4 +1,4 @@
-//! Tables for people, and the same as JSON for programs.
+//! Prints command results as tables or JSON.
 
 use std::fmt::Write as _;
 use std::io::{IsTerminal, Write as _};
@@ -11,32 +11,32 @@ use super::Usage;
 use super::target::{Blocking, Target};
 use super::terminal::TerminalSafe;
 
-/// How what was asked for is printed.
+/// The output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {
-    /// Columns for people
+    /// Human-readable table
     Table,
-    /// One array of objects
+    /// One JSON array of objects
     Json,
-    /// An object a line
+    /// One JSON object per line
     Jsonl,
-    /// The names and meanings of the fields
+    /// Describe the output fields
     Help,
 }
 
-/// See [`Format`].
+/// The `--format` option.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Output {
-    /// How it is printed; `help` tells the fields
+    /// Output format
     #[arg(long, value_enum, global = true, default_value = "table")]
     format: Format,
 }
 
-/// A field's name and meaning.
+/// The name and description of an output field.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Column(pub(super) &'static str, pub(super) &'static str);
 
-/// A question to a cluster that is answered by a table.
+/// The connection and output options shared by commands that query a cluster.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Question {
     #[command(flatten)]
@@ -45,11 +45,12 @@ pub(crate) struct Question {
     pub(super) target: Target,
 }
 
-/// A value for each column.
+/// One value per column.
 pub(super) type Row = Vec<Value>;
 
 impl Question {
-    /// Asks and prints. The client, for what is to be done next; none if only the fields were asked for.
+    /// Connects, computes the rows and prints them. Returns the client for follow-up requests, or `None` with `--format
+    /// help`.
     pub(super) fn answer(
         &self,
         columns: &[Column],
@@ -65,7 +66,7 @@ impl Question {
         Ok(Some(client))
     }
 
-    /// As [`Question::answer`], where nothing is to be done next.
+    /// Like [`Question::answer`], for commands without follow-up requests.
     pub(super) fn show(
         &self,
         columns: &[Column],
@@ -74,7 +75,7 @@ impl Question {
         self.answer(columns, rows).map(drop)
     }
 
-    /// As [`Output::change`], of a change to the cluster.
+    /// Like [`Output::change`], for a change to the cluster.
     pub(super) fn change(
         &self,
         name: &str,
@@ -83,47 +84,48 @@ impl Question {
         self.output.change(name, || change(&self.target))
     }
 
-    /// See [`Output::may_repeat`].
+    /// Rejects output formats that cannot be printed repeatedly, like [`Output::may_repeat`].
     pub(super) fn may_repeat(&self) -> Result<(), Usage> {
         self.output.may_repeat()
     }
 
-    /// Prints more of the same.
+    /// Prints additional rows.
     pub(super) fn print(&self, columns: &[Column], rows: Vec<Row>) -> anyhow::Result<()> {
         self.output.print(columns, rows)
     }
 }
 
 impl Output {
-    /// Whether only the fields are asked for: then nothing else has to be.
+    /// Returns whether `--format help` was given, in which case the command need not run.
     pub(super) fn is_help(&self) -> bool {
         self.format == Format::Help
     }
 
-    /// Refuses one array after another, which no program reads.
+    /// Rejects `--format json` for repeated output, since consecutive arrays are not valid JSON.
     pub(super) fn may_repeat(&self) -> Result<(), Usage> {
         match self.format {
             Format::Json => Err(Usage(
-                "json is one array: jsonl goes on, or ask once".to_owned(),
+                "--format json cannot be used for repeated output: use --format jsonl, or print only once".to_owned(),
             )),
             _ => Ok(()),
         }
     }
 
-    /// Whether anything but a table is.
+    /// Returns whether a format other than the default table was selected.
     pub(super) fn is_chosen(&self) -> bool {
         self.format != Format::Table
     }
 
-    /// Makes a change, which says whether it has changed anything. People are told nothing more, programs a row.
+    /// Runs `change`, which returns whether it changed anything. Prints nothing in table format, and one row in the
+    /// JSON formats.
     pub(super) fn change(
         &self,
         name: &str,
         change: impl FnOnce() -> anyhow::Result<bool>,
     ) -> anyhow::Result<()> {
         const COLUMNS: [Column; 2] = [
-            Column("name", "what the command was about"),
-            Column("changed", "whether it has changed that"),
+            Column("name", "name of the affected resource"),
+            Column("changed", "whether the command changed it"),
         ];
         match self.format {
             Format::Help => self.print(&COLUMNS, Vec::new()),
@@ -134,7 +136,7 @@ impl Output {
         }
     }
 
-    /// Prints rows, each with a value for each column.
+    /// Prints rows that have one value per column.
     pub(super) fn print(&self, columns: &[Column], rows: Vec<Vec<Value>>) -> anyhow::Result<()> {
         let text = match self.format {
             Format::Table => table(columns, &rows, terminal_width()),
@@ -160,14 +162,14 @@ impl Output {
     }
 }
 
-/// An object with its fields in the order of the columns.
+/// Formats a row as a JSON object with its fields in column order.
 fn object(columns: &[Column], row: &[Value]) -> String {
     let fields = columns.iter().zip(row);
     let fields = fields.map(|(Column(name, _), value)| format!("{}: {value}", Value::from(*name)));
     format!("{{{}}}", fields.collect::<Vec<_>>().join(", "))
 }
 
-/// Columns of a terminal; none where the output is no terminal.
+/// Returns the terminal's width, or `None` if standard output is not a terminal.
 fn terminal_width() -> Option<usize> {
     let out = std::io::stdout();
     if !out.is_terminal() {
@@ -183,7 +185,7 @@ fn shown(value: &Value) -> String {
         Value::Bool(true) => "yes".to_owned(),
         Value::Bool(false) => "no".to_owned(),
         Value::String(text) if text.is_empty() => "-".to_owned(),
-        // A name may hold anything: no terminal is told what to do by it.
+        // Names are untrusted, so replace control characters.
         Value::String(text) => text
             .chars()
             .map(|c| if is_unsafe(c) { '?' } else { c })
@@ -196,8 +198,8 @@ fn shown(value: &Value) -> String {
     }
 }
 
-/// Columns as wide as they have to be, numbers to the right; a block for each row where the terminal is too
-/// narrow for that.
+/// Formats rows as aligned columns with numbers on the right. If the terminal is too narrow, prints each row as a block
+/// of name-value lines.
 fn table(columns: &[Column], rows: &[Vec<Value>], width: Option<usize>) -> String {
     let cells: Vec<Vec<String>> = rows
         .iter()
@@ -226,7 +228,7 @@ fn table(columns: &[Column], rows: &[Vec<Value>], width: Option<usize>) -> Strin
             .unwrap_or(0);
         for row in &cells {
             for (Column(name, _), cell) in columns.iter().zip(row) {
-                // Writing to a string does not fail.
+                // Writing to a `String` cannot fail.
                 let _ = writeln!(text, "{name:names$}  {cell}");
             }
             text.push('\n');

@@ -1,22 +1,22 @@
-//! Changes that cannot be taken back are shown first, and made with `--execute`.
+//! Irreversible commands do a dry run unless `--execute` is given.
 
 use clap::Args;
 
 use crate::escape::notice;
 
-/// Whether to do it.
+/// The `--execute` option.
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct Execute {
-    /// Do it; without this it is only shown what would be done
+    /// Apply the change. Without this flag, only show what would change
     #[arg(long, short = 'y', alias = "yes")]
     execute: bool,
 }
 
 impl Execute {
-    /// Whether it is to be done. If not, says how.
+    /// Returns whether `--execute` was given. If not, prints a hint.
     pub(super) fn is_meant(self) -> bool {
         if !self.execute {
-            notice!("nothing was changed: add --execute (-y) to do this");
+            notice!("dry run, nothing was changed: add --execute (-y) to apply");
         }
         self.execute
     }

@@ -1,4 +1,5 @@
-//! Names for clusters, in `$XDG_CONFIG_HOME/tailwater/profiles.json` or `~/.config/tailwater/profiles.json`.
+//! `profile`: named connection profiles, stored in `$XDG_CONFIG_HOME/tailwater/profiles.json` or
+//! `~/.config/tailwater/profiles.json`.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -10,44 +11,44 @@ use serde_json::{Value, json};
 use super::output::{Column, Output, Row};
 use super::{Usage, credentials, target};
 
-/// What to do with them.
+/// The `profile` subcommands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Profile {
-    /// Keep brokers and settings under a name
+    /// Save bootstrap servers and client settings as a profile
     Add(Add),
-    /// Take that profile from now on
+    /// Make a profile the active one
     Use {
-        /// Its name
+        /// Profile name
         name: String,
     },
-    /// List them
+    /// List profiles
     List,
-    /// Show one
+    /// Show a profile
     Show {
-        /// Its name [default: the one in use]
+        /// Profile name [default: the active profile]
         name: Option<String>,
     },
-    /// Forget one
+    /// Remove a profile
     Remove {
-        /// Its name
+        /// Profile name
         name: String,
     },
 }
 
-/// A profile to be kept.
+/// Arguments of `profile add`.
 #[derive(Debug, Args)]
 pub(crate) struct Add {
-    /// Its name
+    /// Profile name
     name: String,
-    /// Brokers to ask first
+    /// Bootstrap servers
     #[arg(short = 'b', long, value_name = "HOST:PORT,...")]
     bootstrap: String,
-    /// A client's setting by Kafka's name
+    /// Kafka client property; may be repeated
     #[arg(short = 'X', value_name = "KEY=VALUE")]
     setting: Vec<String>,
 }
 
-/// A cluster's brokers and settings.
+/// A profile's bootstrap servers and client settings.
 #[derive(Debug, Clone)]
 pub(super) struct Cluster {
     pub(super) bootstrap: String,
@@ -63,7 +64,7 @@ impl Default for Cluster {
     }
 }
 
-/// All that is kept.
+/// The contents of the profiles file.
 #[derive(Debug, Default)]
 struct Kept {
     used: Option<String>,
@@ -71,13 +72,13 @@ struct Kept {
 }
 
 const COLUMNS: [Column; 4] = [
-    Column("profile", "its name"),
-    Column("used", "whether it is taken where none is named"),
-    Column("bootstrap", "brokers to ask first"),
-    Column("settings", "of the client"),
+    Column("profile", "profile name"),
+    Column("active", "whether the profile is used by default"),
+    Column("bootstrap", "bootstrap servers"),
+    Column("settings", "client properties"),
 ];
 
-/// The profile of that name, else the one in use, else the defaults.
+/// Returns the named profile, or else the active one, or else the defaults.
 pub(super) fn chosen(name: Option<&str>) -> anyhow::Result<Cluster> {
     let mut kept = read()?;
     let Some(name) = name.map(str::to_owned).or(kept.used) else {
@@ -86,7 +87,7 @@ pub(super) fn chosen(name: Option<&str>) -> anyhow::Result<Cluster> {
     let found = kept.profiles.remove(&name);
     found.ok_or_else(|| {
         Usage(format!(
-            "there is no profile {name}: see `tailwater profile list`"
+            "profile {name} does not exist: see `tailwater profile list`"
         ))
         .into()
     })
@@ -96,12 +97,12 @@ fn path() -> anyhow::Result<PathBuf> {
     let set = |name| std::env::var_os(name).filter(|value| !value.is_empty());
     let home = || set("HOME").map(|home| PathBuf::from(home).join(".config"));
     let dir = set("XDG_CONFIG_HOME").map(PathBuf::from).or_else(home);
-    let dir = dir.context("neither XDG_CONFIG_HOME nor HOME says where profiles are")?;
+    let dir = dir.context("cannot locate the profiles file: set XDG_CONFIG_HOME or HOME")?;
     Ok(dir.join("tailwater").join("profiles.json"))
 }
 
 fn read() -> anyhow::Result<Kept> {
-    // Without a home there are none.
+    // Without a home directory there are no profiles.
     let Ok(path) = path() else {
         return Ok(Kept::default());
     };
@@ -127,7 +128,7 @@ fn read() -> anyhow::Result<Kept> {
     })
 }
 
-/// Replaces the file whole.
+/// Replaces the profiles file atomically.
 fn write(kept: &Kept) -> anyhow::Result<()> {
     let profiles = kept.profiles.iter().map(|(name, cluster)| {
         let of = json!({"bootstrap": cluster.bootstrap, "settings": cluster.settings});
@@ -150,11 +151,11 @@ impl Profile {
         let mut kept = read()?;
         let known = |kept: &Kept, name: &str| match kept.profiles.contains_key(name) {
             true => Ok(()),
-            false => Err(Usage(format!("there is no profile {name}"))),
+            false => Err(Usage(format!("profile {name} does not exist"))),
         };
         let name = match self {
             Profile::Add(add) => {
-                // What no client could use is not kept.
+                // Validate the settings before saving them.
                 add.setting
                     .iter()
                     .try_for_each(|one| credentials::check_kept(one))?;
@@ -183,7 +184,7 @@ impl Profile {
                 let name = name
                     .clone()
                     .or(kept.used.clone())
-                    .ok_or_else(|| Usage("no profile is in use".to_owned()))?;
+                    .ok_or_else(|| Usage("no profile is active: select one with `tailwater profile use NAME`".to_owned()))?;
                 known(&kept, &name)?;
                 kept.profiles.retain(|other, _| *other == name);
                 return output.print(&COLUMNS, kept.rows());

@@ -1,4 +1,4 @@
-//! `quotas`: how much users, clients and addresses may use.
+//! `quotas`: lists and sets quotas for users, client IDs and IP addresses.
 
 use clap::{Args, Subcommand};
 use serde_json::json;
@@ -8,37 +8,38 @@ use tailwater_client::{QuotaEntity, block_on};
 use super::Usage;
 use super::output::{Column, Question};
 
-/// What to do with quotas.
+/// The `quotas` subcommands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Quotas {
-    /// List them
+    /// List quotas
     List {
         #[command(flatten)]
         question: Question,
     },
-    /// Set quotas, or take them away with NAME=none
+    /// Set quotas, or remove them with NAME=none
     Set(Set),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Set {
-    /// Of this user; `default` for each that has none of their own
+    /// User name, or `default` for all users without their own quota
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
-    /// Of clients that call themselves so; `default` for each
+    /// Client ID, or `default` for all client IDs without their own quota
     #[arg(long, value_name = "NAME")]
     client_id: Option<String>,
-    /// Of this address; `default` for each
+    /// IP address, or `default` for all addresses without their own quota
     #[arg(long, value_name = "ADDRESS", conflicts_with_all = ["user", "client_id"])]
     ip: Option<String>,
-    /// produce=10MB, fetch=50MB (a second), request=50 (per cent of a processor), mutations=10 (partitions a second), connections=20 (a second, of an address)
+    /// Quotas to set: produce=10MB or fetch=50MB (bytes per second), request=50 (percent of one CPU), mutations=10
+    /// (partitions per second), connections=20 (new connections per second, with --ip)
     #[arg(required = true, value_name = "NAME=VALUE")]
     quotas: Vec<String>,
     #[command(flatten)]
     question: Question,
 }
 
-/// Our names for them.
+/// Short names of the quota keys.
 const NAMES: [(&str, QuotaKey); 5] = [
     ("produce", QuotaKey::Produce),
     ("fetch", QuotaKey::Fetch),
@@ -48,10 +49,10 @@ const NAMES: [(&str, QuotaKey); 5] = [
 ];
 
 const COLUMNS: [Column; 4] = [
-    Column("entity", "whom it is for"),
-    Column("quota", "what is limited"),
-    Column("value", "how much of it a second"),
-    Column("kafka_name", "its name in Kafka"),
+    Column("entity", "user, client ID or IP address"),
+    Column("quota", "quota type"),
+    Column("value", "limit per second, or percent of one CPU for request"),
+    Column("kafka_name", "Kafka's name for the quota"),
 ];
 
 fn shown(entity: &QuotaEntity) -> String {
@@ -64,7 +65,7 @@ fn shown(entity: &QuotaEntity) -> String {
 fn quota(text: &str) -> Result<(String, Option<f64>), Usage> {
     let wrong = || {
         Usage(format!(
-            "`{text}`: write a name and a value, as in produce=10MB or fetch=none"
+            "invalid quota `{text}`: expected NAME=VALUE, such as produce=10MB or fetch=none"
         ))
     };
     let (name, value) = text.split_once('=').ok_or_else(wrong)?;
@@ -74,7 +75,7 @@ fn quota(text: &str) -> Result<(String, Option<f64>), Usage> {
     let (_, name) = known.ok_or_else(|| {
         let own: Vec<&str> = NAMES.iter().map(|(own, _)| *own).collect();
         Usage(format!(
-            "`{name}` is no quota; there are {}",
+            "unknown quota `{name}`: expected one of {}",
             own.join(", ")
         ))
     })?;
@@ -105,7 +106,7 @@ impl Set {
         let entity: QuotaEntity = named.collect();
         match entity.is_empty() {
             true => Err(Usage(
-                "whose? --user, --client-id or --ip says it".to_owned(),
+                "specify --user, --client-id or --ip".to_owned(),
             )),
             false => Ok(entity),
         }

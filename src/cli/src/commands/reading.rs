@@ -1,4 +1,4 @@
-//! From where to where each partition is read.
+//! Resolves offset ranges and reads each partition within its range.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -10,24 +10,24 @@ use super::Usage;
 use super::offsets::{OffsetSpec, Range};
 use super::target::Blocking;
 
-/// How long one question waits for records.
+/// Maximum wait of one fetch.
 pub(super) const WAIT: Duration = Duration::from_millis(500);
 
-/// A topic's partitions on their way to their ends.
+/// A consumer that reads a topic's partitions up to their stop offsets.
 pub(super) struct Reading {
     consumer: Consumer<Thread>,
     topic: Arc<str>,
-    /// First offset and end of each when this began.
+    /// Each partition's log start and end offset when the reader was created.
     bounds: BTreeMap<i32, (i64, i64)>,
     stops: BTreeMap<i32, i64>,
-    /// It goes on after the ends.
+    /// Whether reading continues past the stop offsets.
     follows: bool,
-    /// Records that are passed over first.
+    /// Number of records still to skip in each partition.
     skips: BTreeMap<i32, u64>,
 }
 
 impl Reading {
-    /// Looks up the partitions, or those of them that are wanted.
+    /// Looks up the offsets of the `wanted` partitions, or of all partitions if `wanted` is empty.
     pub(super) fn begin(
         mut client: Blocking,
         topic: &str,
@@ -44,7 +44,7 @@ impl Reading {
             .find(|index| known.partition(**index).is_none())
         {
             let count = known.partitions.len();
-            let text = format!("{topic} has {count} partitions, and none is {missing}");
+            let text = format!("partition {missing} does not exist: topic {topic} has {count} partitions");
             return Err(Usage(text).into());
         }
         let topic = Arc::clone(&known.name);
@@ -72,14 +72,14 @@ impl Reading {
         })
     }
 
-    /// Goes on behind what was there when this began.
+    /// Continues reading each partition from its stop offset.
     pub(super) fn go_on(&mut self) {
         for (index, stop) in &self.stops {
             self.consumer.assign(&self.topic, *index, *stop);
         }
     }
 
-    /// Of each partition its index, its first offset, and that place.
+    /// Resolves `place` in each partition. Returns the partition number, its log start offset and the resolved offset.
     pub(super) fn places(&mut self, place: OffsetSpec) -> anyhow::Result<Vec<(i32, i64, i64)>> {
         let bounds = self.bounds.clone().into_iter();
         let place = bounds.map(|(index, (first, end))| {
@@ -89,10 +89,10 @@ impl Reading {
         place.collect()
     }
 
-    /// Reads that range of each partition.
+    /// Restricts each partition to `range`.
     pub(super) fn limit_to(&mut self, range: Range) -> anyhow::Result<()> {
         if let Some(OffsetSpec::AfterStart(count)) = range.to {
-            let text = format!("+{count} says where to begin: -n ends after so many records");
+            let text = format!("+{count} is only valid as a start offset; use -n to limit the number of records");
             return Err(Usage(text).into());
         }
         let mut begins = Vec::new();
@@ -108,7 +108,7 @@ impl Reading {
             self.stops.insert(index, stop);
             begins.push((index, from.clamp(first, end)));
         }
-        // To find one's place others may have been read.
+        // Assign last, because resolving an offset may poll the consumer, which would advance other partitions.
         for (index, from) in begins {
             self.consumer.assign(&self.topic, index, from);
         }
@@ -129,8 +129,8 @@ impl Reading {
         })
     }
 
-    /// The offset from which on there are so many records: more offsets than that, where some are gone or
-    /// never were for readers.
+    /// Returns the offset of the `count`-th record from the end. This needs a scan, because compaction and transactions
+    /// leave offsets without visible records.
     fn before_end(&mut self, index: i32, count: u64) -> anyhow::Result<i64> {
         let (first, end) = self.bounds[&index];
         let count = usize::try_from(count).unwrap_or(usize::MAX);
@@ -167,12 +167,12 @@ impl Reading {
             .unwrap_or(i64::MAX)
     }
 
-    /// Waits for records for a moment.
+    /// Fetches records, waiting briefly if there are none.
     pub(super) fn poll(&mut self) -> anyhow::Result<Vec<Fetched>> {
         Ok(block_on(self.consumer.poll(WAIT))?)
     }
 
-    /// Without what is to be passed over first.
+    /// Drops the records that are still to be skipped.
     pub(super) fn skip(&mut self, mut fetched: Fetched) -> Fetched {
         if let Some(left) = self.skips.get_mut(&fetched.partition) {
             let skipped = fetched
@@ -185,12 +185,13 @@ impl Reading {
         fetched
     }
 
-    /// Below this a partition is read, unless more is waited for.
+    /// Returns the exclusive offset at which reading a partition stops, unless following.
     pub(super) fn stop_of(&self, index: i32) -> i64 {
         self.stops.get(&index).copied().unwrap_or(0)
     }
 
-    /// Whether all partitions are read; those that are will not be asked for again.
+    /// Returns whether every partition has reached its stop offset. Unless following, finished partitions are no longer
+    /// fetched.
     pub(super) fn is_done(&mut self) -> bool {
         let done: Vec<i32> = self
             .stops

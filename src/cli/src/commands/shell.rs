@@ -1,4 +1,4 @@
-//! `shell`: commands one after the other, completed as they are typed.
+//! `shell`: an interactive prompt with tab completion.
 
 use std::cell::RefCell;
 use std::ffi::OsString;
@@ -16,11 +16,11 @@ use rustyline::{Context, Editor, Helper};
 use super::{Command, Usage};
 use crate::escape::notice;
 
-/// See the module.
+/// Arguments of `shell`.
 #[derive(Debug, Args)]
 pub(crate) struct Shell {}
 
-/// Completes a line as a shell would.
+/// The line editor's tab completion.
 struct Completed(RefCell<clap::Command>);
 
 fn commands() -> clap::Command {
@@ -45,7 +45,7 @@ impl Completer for Completed {
         if begins == typed.len() {
             words.push(OsString::new());
         }
-        // As a shell has it: the program first.
+        // The completion engine expects the program name first.
         words.insert(0, OsString::from("tailwater"));
         let at = words.len() - 1;
         let mut command = self.0.borrow_mut();
@@ -64,21 +64,21 @@ impl Validator for Completed {}
 impl Helper for Completed {}
 
 impl Shell {
-    #[expect(clippy::unused_self, reason = "as every command")]
+    #[expect(clippy::unused_self, reason = "same signature as the other commands")]
     pub(super) fn run(&self) -> anyhow::Result<()> {
         let mut editor: Editor<Completed, _> = Editor::new()?;
-        // Its own copy has a name to be completed after.
+        // The completer's copy of the command expects a program name.
         let completed = commands().no_binary_name(false);
         editor.set_helper(Some(Completed(RefCell::new(completed))));
-        // Caught here and not ignored, as a command would inherit that.
+        // Catch SIGINT instead of ignoring it, because child processes would inherit an ignored signal.
         let unread = Arc::new(AtomicBool::new(false));
         signal_hook::flag::register(signal_hook::consts::SIGINT, unread)?;
         loop {
             match editor.readline("tailwater> ") {
                 Ok(line) => {
-                    // A line that cannot be kept is carried out all the same.
+                    // Run the line even if it cannot be added to the history.
                     let _ = editor.add_history_entry(&line);
-                    // What is pasted may have several.
+                    // Pasted input may contain several lines.
                     for line in line.lines() {
                         if ["exit", "quit"].contains(&line.trim()) {
                             return Ok(());
@@ -88,7 +88,7 @@ impl Shell {
                         }
                     }
                 }
-                // The line is given up, and not the shell.
+                // Ctrl-C discards the line but does not exit the shell.
                 Err(ReadlineError::Interrupted) => {}
                 Err(ReadlineError::Eof) => return Ok(()),
                 Err(error) => return Err(error.into()),
@@ -97,11 +97,11 @@ impl Shell {
     }
 }
 
-/// By a process of its own: ctrl-C ends that one, and the shell stays.
+/// Runs a line in a child process, so that Ctrl-C stops the command but not the shell.
 fn carried_out(line: &str) -> anyhow::Result<()> {
-    let words = shlex::split(line).ok_or_else(|| Usage("a quote is not closed".to_owned()))?;
+    let words = shlex::split(line).ok_or_else(|| Usage("unterminated quote".to_owned()))?;
     if !words.is_empty() {
-        // It has said what went wrong.
+        // The child prints its own errors, so its exit status is ignored.
         std::process::Command::new(std::env::current_exe()?)
             .args(words)
             .status()?;

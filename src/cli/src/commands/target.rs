@@ -1,4 +1,4 @@
-//! Which cluster is meant, and how to speak to it.
+//! Resolves the bootstrap servers and client settings from flags, files, the environment and profiles.
 
 use std::path::{Path, PathBuf};
 use std::sync::Once;
@@ -11,19 +11,19 @@ use super::credentials::{self, Credentials};
 use super::{Usage, client_file, profiles};
 use crate::escape::notice;
 
-/// The variable that names brokers where no flag does.
+/// The environment variable with the bootstrap servers, used if no flag sets them.
 const BOOTSTRAP: &str = "TAILWATER_BOOTSTRAP";
 
-/// A client of these commands.
+/// The blocking client that the commands use.
 pub(super) type Blocking = Client<Thread>;
 
-/// Where the cluster is.
+/// The options that select a cluster and configure the client.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct Target {
-    /// Brokers to ask first [default: those of --profile, TAILWATER_BOOTSTRAP, those of the profile in use, or localhost:9092]
+    /// Bootstrap servers [default: from --profile, $TAILWATER_BOOTSTRAP, the active profile, or localhost:9092]
     #[arg(short = 'b', long, global = true, value_name = "HOST:PORT,...")]
     bootstrap: Option<String>,
-    /// A file of a client's settings, as Kafka's own tools take
+    /// Client properties file, as used by Kafka's tools
     #[arg(
         id = "command-config",
         short = 'F',
@@ -32,16 +32,16 @@ pub(crate) struct Target {
         value_name = "FILE"
     )]
     file: Option<PathBuf>,
-    /// A client's setting by Kafka's name: client.id, security.protocol, sasl.username, sasl.password=file:PATH
+    /// Kafka client property, e.g. client.id, security.protocol, sasl.username, sasl.password=file:PATH
     #[arg(short = 'X', global = true, value_name = "KEY=VALUE")]
     setting: Vec<String>,
-    /// The profile to take brokers and settings from
+    /// Connection profile to use
     #[arg(long, global = true, value_name = "NAME")]
     profile: Option<String>,
 }
 
 impl Target {
-    /// What a file of settings says.
+    /// Returns a target that is configured by a client properties file.
     pub(super) fn of_file(file: &Path) -> Self {
         Self {
             file: Some(file.to_owned()),
@@ -49,7 +49,7 @@ impl Target {
         }
     }
 
-    /// These brokers with these settings, whatever profile is in use.
+    /// Returns a target with explicit servers and settings, ignoring the active profile.
     pub(super) fn named(bootstrap: &str, file: Option<&Path>, settings: &[String]) -> Self {
         Self {
             bootstrap: Some(bootstrap.to_owned()),
@@ -59,16 +59,16 @@ impl Target {
         }
     }
 
-    /// Brokers and settings as they are written, the profile's first.
+    /// Returns the bootstrap servers and the unparsed settings, with the profile's settings first.
     pub(super) fn resolved(&self) -> anyhow::Result<(String, Vec<String>)> {
         let mut profile = profiles::chosen(self.profile.as_deref())?;
         let is_named = self.profile.is_some();
-        // A profile that is named is meant, whatever the variable says.
+        // An explicit `--profile` overrides the environment variable.
         let variable = std::env::var(BOOTSTRAP).ok().filter(|_| !is_named);
         if let Some(other) = self.bootstrap.clone().or(variable) {
             profile.bootstrap = other;
             if !is_named {
-                // Settings of the profile in use are for its own brokers.
+                // The active profile's settings apply only to its own brokers.
                 profile.settings.clear();
             }
         }
@@ -125,13 +125,13 @@ impl Target {
         });
     }
 
-    /// What a client is told.
+    /// Builds the client configuration.
     pub(super) fn config(&self) -> anyhow::Result<Config> {
         let (bootstrap, settings) = self.resolved()?;
         config(&bootstrap, &settings)
     }
 
-    /// Connects.
+    /// Connects to the cluster.
     pub(super) fn connect(&self) -> anyhow::Result<Blocking> {
         let config = self.config()?;
         Ok(block_on(Client::connect(Thread::default(), config))?)
@@ -152,7 +152,7 @@ pub(super) fn config(bootstrap: &str, settings: &[String]) -> anyhow::Result<Con
             // The argument is not quoted, because it may contain a secret.
             .ok_or_else(|| Usage("-X takes KEY=VALUE".to_owned()))?;
         if !credentials.take(key, value) && !set(&mut config, key, value)? {
-            return Err(Usage(format!("-X {key}: this client has no such setting yet")).into());
+            return Err(Usage(format!("-X {key}: unsupported client property")).into());
         }
     }
     credentials.apply(&mut config)?;
@@ -168,7 +168,7 @@ fn is_supported(key: &str, value: &str) -> bool {
 
 /// Applies a setting that is not about security. Returns whether the key is known.
 fn set(config: &mut Config, key: &str, value: &str) -> anyhow::Result<bool> {
-    let wrong = || Usage(format!("-X {key}={value}: no such value"));
+    let wrong = || Usage(format!("-X {key}={value}: invalid value"));
     let milliseconds = || {
         value
             .parse()

@@ -1,16 +1,16 @@
-//! Moments as people write them.
+//! Parses absolute and relative times.
 
 use jiff::civil::DateTime;
 use jiff::{Span, Timestamp, ToSpan, Zoned};
 
 use super::Usage;
 
-/// Unix time in ms of `now`, `today`, `yesterday`, `-5m` (that long ago), `2026-01-15T14:30` of this
-/// machine's time zone, `2026-01-15T14:30Z`, or Unix time in ms itself.
+/// Parses a time into Unix milliseconds. Accepts `now`, `today`, `yesterday`, `-5m` (five minutes ago),
+/// `2026-01-15T14:30` (local time), `2026-01-15T14:30Z`, or Unix milliseconds.
 pub(super) fn moment(text: &str, now: &Zoned) -> Result<i64, Usage> {
     let wrong = || {
         Usage(format!(
-            "`{text}` is no time: write yesterday, -5m, 2026-01-15T14:30 or a Unix time in ms"
+            "invalid time `{text}`: expected a value such as yesterday, -5m, 2026-01-15T14:30 or Unix milliseconds"
         ))
     };
     let ms = |at: &Zoned| at.timestamp().as_millisecond();
@@ -37,7 +37,7 @@ pub(super) fn moment(text: &str, now: &Zoned) -> Result<i64, Usage> {
     Ok(ms(&at))
 }
 
-/// So long before now: `5m`, `1h30m`, `2 days`.
+/// Returns the Unix time in milliseconds that lies `span` before `now`, for a span such as `5m`, `1h30m` or `2 days`.
 pub(super) fn past(span: &str, now: &Zoned) -> Option<i64> {
     let span: Span = span.parse().ok()?;
     let at = now.checked_sub(span).ok()?;

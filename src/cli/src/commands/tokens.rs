@@ -1,4 +1,4 @@
-//! `tokens`: delegation tokens, by which a program logs in as its user without their password.
+//! `tokens`: manages delegation tokens, which let a program authenticate as a user without the user's password.
 
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -15,19 +15,19 @@ use super::target::Target;
 use crate::escape::notice;
 use crate::settings::properties;
 
-/// What to do with tokens.
+/// The `tokens` subcommands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Tokens {
-    /// List them
+    /// List delegation tokens
     List {
         #[command(flatten)]
         question: Question,
     },
-    /// Make one that stands for the user who is logged in
+    /// Create a delegation token for the authenticated user
     Create(Create),
-    /// End one now
+    /// Expire a delegation token immediately
     Expire {
-        /// Its id
+        /// Token ID
         id: String,
         #[command(flatten)]
         question: Question,
@@ -36,13 +36,13 @@ pub(crate) enum Tokens {
 
 #[derive(Debug, Args)]
 pub(crate) struct Create {
-    /// The file to write a client's settings to; only its owner can read it
+    /// Client properties file to create for the token, readable only by its owner
     #[arg(long, value_name = "FILE")]
     to: PathBuf,
-    /// Who else may renew it
+    /// Additional user who may renew the token; may be repeated
     #[arg(long, value_name = "USER")]
     renewer: Vec<String>,
-    /// How long it lives at most [default: as the cluster has it]
+    /// Maximum lifetime in hours [default: the broker's setting]
     #[arg(long, value_name = "HOURS")]
     hours: Option<u32>,
     #[command(flatten)]
@@ -50,17 +50,17 @@ pub(crate) struct Create {
 }
 
 const COLUMNS: [Column; 4] = [
-    Column("token", "its id"),
-    Column("owner", "whom it stands for"),
-    Column("ends", "when, unless it is renewed"),
-    Column("ends_at_last", "when, whatever happens"),
+    Column("token", "token ID"),
+    Column("owner", "principal that the token authenticates as"),
+    Column("expiry_time", "time at which the token expires unless it is renewed"),
+    Column("max_time", "time beyond which the token cannot be renewed"),
 ];
 
 fn time(ms: i64) -> serde_json::Value {
     Timestamp::from_millisecond(ms).map_or(serde_json::Value::Null, |time| json!(time.to_string()))
 }
 
-/// As Java's clients read it, and the commands here.
+/// Returns a client properties file for the token, usable by Java clients and by these commands.
 fn settings(token: &DelegationToken, target: &Target) -> anyhow::Result<String> {
     // The id comes from the broker, and must not add options or lines to the file.
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
@@ -84,7 +84,7 @@ fn settings(token: &DelegationToken, target: &Target) -> anyhow::Result<String> 
 }
 
 impl Create {
-    /// Makes the file first: a token that cannot be kept is not made.
+    /// Creates the file before the token, so that no token is issued that cannot be saved.
     fn make(&self, target: &Target) -> anyhow::Result<bool> {
         let path = &self.to;
         let file = std::fs::OpenOptions::new()
@@ -92,7 +92,7 @@ impl Create {
             .create_new(true)
             .mode(0o600)
             .open(path);
-        let mut file = file.with_context(|| format!("{} cannot be written", path.display()))?;
+        let mut file = file.with_context(|| format!("cannot create {}", path.display()))?;
         let made = target.connect().and_then(|mut client| {
             let lifetime_ms = self.hours.map(|hours| i64::from(hours) * 3_600_000);
             Ok(block_on(client.create_token(&self.renewer, lifetime_ms))?)
@@ -105,7 +105,7 @@ impl Create {
             }
         };
         file.write_all(settings(&token, target)?.as_bytes())?;
-        notice!("token {} of {}: {}", token.id, token.owner, path.display());
+        notice!("created token {} for {}; client properties written to {}", token.id, token.owner, path.display());
         Ok(true)
     }
 }

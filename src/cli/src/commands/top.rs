@@ -1,4 +1,4 @@
-//! `top`: what the broker does now, and who makes whom wait.
+//! `top`: live broker activity and the sources of latency.
 
 use std::collections::BTreeMap;
 use std::io::{IsTerminal, Write as _};
@@ -13,7 +13,7 @@ use super::operators::{Operators, longest, of_shards, us};
 use super::output::{Column, Output};
 use super::target::Target;
 
-/// What a line is about.
+/// The grouping of the rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum By {
     Shard,
@@ -23,16 +23,16 @@ enum By {
     Group,
 }
 
-/// See the module.
+/// Arguments of `top`.
 #[derive(Debug, Args)]
 pub(crate) struct Top {
-    /// What a line is about
+    /// Show one row per shard, stage, partition, client or group
     #[arg(long, value_enum, default_value = "shard")]
     by: By,
-    /// Latencies of this API, by Kafka's name
+    /// Kafka API whose latency is shown
     #[arg(long, default_value = "Produce")]
     api: String,
-    /// Print once and end
+    /// Print once and exit
     #[arg(long)]
     once: bool,
     #[command(flatten)]
@@ -43,7 +43,7 @@ pub(crate) struct Top {
     target: Target,
 }
 
-/// `partitions`: the same as `top --by partition --once`.
+/// Arguments of `partitions`, which is the same as `top --by partition --once`.
 #[derive(Debug, Args)]
 pub(crate) struct Partitions {
     #[command(flatten)]
@@ -68,69 +68,54 @@ impl Partitions {
     }
 }
 
-/// What latencies are taken of, in seconds.
+/// The time window for latencies, in seconds.
 const LAST: u64 = 10;
 
 const SHARDS: [Column; 9] = [
-    Column("shard", "its number"),
-    Column("busy", "how much of the last second it worked, in percent"),
-    Column("requests", "a second, of the last ten or some more"),
-    Column("p50_us", "half of them took no longer"),
-    Column("p99_us", "99 of 100"),
-    Column("p999_us", "999 of 1,000"),
-    Column("tail", "the stage that took most of those at p99"),
-    Column(
-        "stalls",
-        "tasks that held the shard for more than 10 ms, since the start",
-    ),
-    Column(
-        "budget",
-        "of the broker's error budget, what is left, in percent: with --latency-target",
-    ),
+    Column("shard", "shard number"),
+    Column("busy_pct", "percentage of the last second that the shard was busy"),
+    Column("requests_per_s", "request rate over about the last ten seconds"),
+    Column("p50_us", "median latency, in microseconds"),
+    Column("p99_us", "99th percentile latency, in microseconds"),
+    Column("p999_us", "99.9th percentile latency, in microseconds"),
+    Column("p99_stage", "longest stage of the requests at p99"),
+    Column("stalls", "number of times since startup that a task blocked the shard for more than 10 ms"),
+    Column("budget_pct", "percentage of the broker's latency error budget that remains (requires --latency-target)"),
 ];
 
 const STAGES: [Column; 4] = [
-    Column("stage", "where requests spend time"),
-    Column("p50_us", "of those at the median, on average"),
-    Column("p99_us", "of those at p99"),
-    Column("p999_us", "of those at p99.9"),
+    Column("stage", "request processing stage"),
+    Column("p50_us", "average time in this stage for requests at the median, in microseconds"),
+    Column("p99_us", "average time in this stage for requests at p99, in microseconds"),
+    Column("p999_us", "average time in this stage for requests at p99.9, in microseconds"),
 ];
 
 const PARTITIONS: [Column; 8] = [
-    Column("partition", "its topic and index"),
-    Column("shard", "which owns it"),
-    Column("records", "so many came in the last second"),
-    Column("in", "bytes that came in the last second"),
-    Column("out", "bytes that were read in the last second"),
-    Column("size", "bytes that it holds"),
-    Column(
-        "slow",
-        "of the slowest requests of the last minutes, those about it",
-    ),
-    Column("worst_us", "the slowest of them"),
+    Column("partition", "topic and partition number"),
+    Column("shard", "shard that owns the partition"),
+    Column("records", "records produced in the last second"),
+    Column("bytes_in", "bytes produced in the last second"),
+    Column("bytes_out", "bytes fetched in the last second"),
+    Column("size_bytes", "partition size"),
+    Column("slow_requests", "number of recent slow requests for this partition"),
+    Column("max_us", "latency of the slowest of those requests, in microseconds"),
 ];
 
 const CLIENTS: [Column; 6] = [
-    Column("client", "its name for itself"),
-    Column(
-        "slow",
-        "of the slowest requests of the last minutes, its own",
-    ),
-    Column("worst_us", "the slowest of them"),
-    Column("stage", "where most of its time went"),
-    Column("about", "the partition"),
-    Column("rate", "its requests in the last second"),
+    Column("client", "client ID"),
+    Column("slow_requests", "number of recent slow requests from this client"),
+    Column("max_us", "latency of the client's slowest request, in microseconds"),
+    Column("stage", "longest stage of the slowest request"),
+    Column("partition", "partition of the slowest request"),
+    Column("requests_per_s", "requests in the last second"),
 ];
 
 const GROUPS: [Column; 5] = [
-    Column("group", "its name"),
-    Column("state", "Stable, Empty, ..."),
-    Column("lag", "records that are there and not committed, about"),
-    Column(
-        "behind",
-        "seconds since the first record that is not read came",
-    ),
-    Column("partitions", "those that it has committed offsets of"),
+    Column("group", "group ID"),
+    Column("state", "group state: Stable, Empty, ..."),
+    Column("lag", "total lag, in offsets"),
+    Column("lag_seconds", "age of the oldest unconsumed record, in seconds"),
+    Column("partitions", "number of partitions with committed offsets"),
 ];
 
 type Rows = Vec<Vec<Value>>;
@@ -161,7 +146,7 @@ impl Top {
                 By::Group => self.groups()?,
             };
             if clears {
-                // Home, and nothing below.
+                // Move the cursor to the top and clear the screen.
                 std::io::stdout().write_all(b"\x1b[H\x1b[J")?;
             }
             self.output.print(columns, rows)?;
@@ -172,7 +157,7 @@ impl Top {
         }
     }
 
-    /// The API's requests of the last seconds: how many a second, and the percentiles.
+    /// Returns the API's recent request rate per second and its latency percentiles.
     fn latency(&self, shard: Option<usize>) -> anyhow::Result<(u64, Vec<Value>)> {
         let mut path = format!(
             "/v1/latency?api={}&percentile=50,99,99.9&last={LAST}",
@@ -192,12 +177,12 @@ impl Top {
     fn shards(&self) -> anyhow::Result<Rows> {
         let (_, metrics) = self.operators.get("/metrics")?;
         let busy = of_shards(&metrics, "tailwater_shard_utilisation_ratio");
-        let stalls = of_shards(&metrics, "tailwater_loop_stalls_total");
-        let budget = self.operators.json("/v1/shards")?["budget"].as_f64();
+        let stalls = of_shards(&metrics, "tailwater_reactor_stalls_total");
+        let budget = self.operators.json("/v1/shards")?["error_budget_remaining"].as_f64();
         let budget = budget.map(|left| (left * 100.0).round() as i64);
         let row = |(shard, (busy, stalls)): (usize, (f64, f64))| {
             let (rate, at) = self.latency(Some(shard))?;
-            let below = |place: usize| at.get(place).map_or(Value::Null, |at| us(&at["below"]));
+            let below = |place: usize| at.get(place).map_or(Value::Null, |at| us(&at["upper_bound_ns"]));
             let tail = at.get(1).and_then(|at| longest(&at["stages"]));
             Ok(vec![
                 json!(shard),
@@ -231,7 +216,7 @@ impl Top {
             .collect())
     }
 
-    /// The slowest requests by what `name` says of them.
+    /// Returns the slowest requests, grouped by the field `name`.
     fn slowest(&self, name: &str) -> anyhow::Result<BTreeMap<String, Vec<Value>>> {
         let answer = self.operators.json("/v1/slow")?;
         let mut by: BTreeMap<String, Vec<Value>> = BTreeMap::new();
@@ -248,7 +233,7 @@ impl Top {
         for one in connections["connections"].as_array().into_iter().flatten() {
             let client = one["client"].as_str().unwrap_or_default();
             slowest.entry(client.to_owned()).or_default();
-            *rates.entry(client).or_default() += one["a_second"]["requests"].as_u64().unwrap_or(0);
+            *rates.entry(client).or_default() += one["per_second"]["requests"].as_u64().unwrap_or(0);
         }
         let rows = slowest.into_iter().map(|(client, slow)| {
             let worst = slow.first().cloned().unwrap_or_default();
@@ -256,9 +241,9 @@ impl Top {
             vec![
                 json!(client),
                 json!(slow.len()),
-                us(&worst["took"]),
+                us(&worst["duration_ns"]),
                 json!(stage),
-                worst["about"].clone(),
+                worst["partition"].clone(),
                 json!(rates.get(&*client).unwrap_or(&0)),
             ]
         });
@@ -271,16 +256,16 @@ impl Top {
         let answer = self.operators.json("/v1/partitions")?;
         let rows = answer["partitions"].as_array().into_iter().flatten();
         let rows = rows.map(|one| {
-            let rates = &one["a_second"];
+            let rates = &one["per_second"];
             vec![
                 one["partition"].clone(),
                 one["shard"].clone(),
                 rates["records"].clone(),
-                rates["appended"].clone(),
-                rates["read"].clone(),
-                one["size"].clone(),
-                one["slow"].clone(),
-                us(&one["worst"]),
+                rates["bytes_in"].clone(),
+                rates["bytes_out"].clone(),
+                one["size_bytes"].clone(),
+                one["slow_requests"].clone(),
+                us(&one["max_duration_ns"]),
             ]
         });
         let mut rows: Rows = rows.collect();

@@ -1,4 +1,4 @@
-//! `topics`: which there are, and what becomes of them.
+//! `topics`: topic administration.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,34 +16,34 @@ use super::reading::Reading;
 use super::target::Blocking;
 use super::{Usage, completions, copies};
 
-/// What to do with topics.
+/// The `topics` subcommands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Topics {
-    /// List them
+    /// List topics
     List(List),
-    /// Show a topic's partitions, or its configurations
+    /// Show a topic's partitions or configuration
     Describe(Describe),
-    /// Make a topic
+    /// Create a topic
     Create(Create),
-    /// Change a topic's configurations
+    /// Change a topic's configuration
     Alter(Alter),
-    /// Delete topics with all they have
+    /// Delete topics and all their records
     Delete(Delete),
-    /// Have a topic have more partitions
+    /// Add partitions to a topic
     AddPartitions(AddPartitions),
-    /// Delete what a topic has before an offset or a time
+    /// Delete the records before an offset or a time
     Trim(Trim),
-    /// Show how many records come to each topic, second by second
+    /// Show the number of records produced to each topic every second
     Watch(Watch),
-    /// Write a topic with all its records to a file
+    /// Export a topic and its records to a file
     Export(copies::Export),
-    /// Make a topic of such a file, at this or another cluster
+    /// Import a topic from an export file
     Import(copies::Import),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct List {
-    /// The cluster's own topics, too
+    /// Include internal topics
     #[arg(long)]
     internal: bool,
     #[command(flatten)]
@@ -52,13 +52,13 @@ pub(crate) struct List {
 
 #[derive(Debug, Args)]
 pub(crate) struct Describe {
-    /// The topic
+    /// Topic name
     #[arg(add = completions::topics())]
     topic: String,
-    /// Its configurations instead: those of its own
+    /// Show the topic's configuration overrides instead of its partitions
     #[arg(long)]
     configs: bool,
-    /// With those that it has by default
+    /// Include default values
     #[arg(long, requires = "configs")]
     all: bool,
     #[command(flatten)]
@@ -67,21 +67,21 @@ pub(crate) struct Describe {
 
 #[derive(Debug, Args)]
 pub(crate) struct Create {
-    /// Its name
+    /// Topic name
     topic: String,
-    /// How many partitions [default: as the cluster has it]
+    /// Number of partitions [default: the broker's setting]
     #[arg(short, long)]
     partitions: Option<i32>,
-    /// How many brokers have each [default: as the cluster has it]
+    /// Replication factor [default: the broker's setting]
     #[arg(short, long)]
     replicas: Option<i16>,
-    /// A configuration, such as retention.ms=3600000
+    /// Topic configuration, such as retention.ms=3600000; may be repeated
     #[arg(short, long, value_name = "KEY=VALUE")]
     config: Vec<String>,
-    /// It may be there already
+    /// Do not fail if the topic already exists
     #[arg(long)]
     if_not_exists: bool,
-    /// Only say whether it could be made
+    /// Validate the request without creating the topic
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -90,10 +90,10 @@ pub(crate) struct Create {
 
 #[derive(Debug, Args)]
 pub(crate) struct Alter {
-    /// The topic
+    /// Topic name
     #[arg(add = completions::topics())]
     topic: String,
-    /// Give a configuration this value
+    /// Set a configuration value; may be repeated
     #[arg(
         short,
         long,
@@ -101,10 +101,10 @@ pub(crate) struct Alter {
         required_unless_present = "reset"
     )]
     config: Vec<String>,
-    /// Give a configuration its default again
+    /// Reset a configuration to its default; may be repeated
     #[arg(long, value_name = "KEY")]
     reset: Vec<String>,
-    /// Only say whether it could be done
+    /// Validate the request without applying it
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -113,7 +113,7 @@ pub(crate) struct Alter {
 
 #[derive(Debug, Args)]
 pub(crate) struct Delete {
-    /// The topics
+    /// Topics to delete
     #[arg(required = true, add = completions::topics())]
     topics: Vec<String>,
     #[command(flatten)]
@@ -124,12 +124,12 @@ pub(crate) struct Delete {
 
 #[derive(Debug, Args)]
 pub(crate) struct AddPartitions {
-    /// The topic
+    /// Topic name
     #[arg(add = completions::topics())]
     topic: String,
-    /// How many more
+    /// Number of partitions to add
     count: i32,
-    /// Only say whether it could be done
+    /// Validate the request without applying it
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -138,13 +138,13 @@ pub(crate) struct AddPartitions {
 
 #[derive(Debug, Args)]
 pub(crate) struct Trim {
-    /// The topic
+    /// Topic name
     #[arg(add = completions::topics())]
     topic: String,
-    /// What comes before this goes: end, an offset, -5 for all but the last five, @-7d, @2026-01-15
+    /// Delete records before this position: end, an offset, -5 (keep the last five), @-7d or @2026-01-15
     #[arg(long, value_name = "OFFSET", allow_hyphen_values = true)]
     before: String,
-    /// Only of this partition
+    /// Only trim this partition
     #[arg(short, long)]
     partition: Option<i32>,
     #[command(flatten)]
@@ -155,10 +155,10 @@ pub(crate) struct Trim {
 
 #[derive(Debug, Args)]
 pub(crate) struct Watch {
-    /// Only these topics
+    /// Topics to watch [default: all]
     #[arg(add = completions::topics())]
     topics: Vec<String>,
-    /// End after so many seconds
+    /// Exit after N seconds
     #[arg(short = 'n', long, value_name = "N")]
     count: Option<u64>,
     #[command(flatten)]
@@ -166,60 +166,54 @@ pub(crate) struct Watch {
 }
 
 const LIST: [Column; 4] = [
-    Column("topic", "its name"),
-    Column("partitions", "how many it has"),
-    Column("replicas", "brokers that have each partition"),
-    Column(
-        "problem",
-        "partitions without a leader or with a replica behind",
-    ),
+    Column("topic", "topic name"),
+    Column("partitions", "partition count"),
+    Column("replicas", "replication factor"),
+    Column("unhealthy_partitions", "number of offline or under-replicated partitions"),
 ];
 
 const PARTITIONS: [Column; 8] = [
-    Column("partition", "its index"),
-    Column("leader", "the broker that leads it"),
-    Column("epoch", "the leader's epoch"),
-    Column("replicas", "brokers that have it"),
-    Column("in_sync", "of them, those that have all of it"),
-    Column("first", "its first offset"),
-    Column("next", "the offset of its next record"),
-    Column("bytes", "what it takes on the disk"),
+    Column("partition", "partition number"),
+    Column("leader", "leader's broker ID"),
+    Column("leader_epoch", "leader epoch"),
+    Column("replicas", "broker IDs of the replicas"),
+    Column("isr", "broker IDs of the in-sync replicas"),
+    Column("log_start_offset", "first available offset"),
+    Column("log_end_offset", "offset of the next record to be written"),
+    Column("size_bytes", "size on disk"),
 ];
 
 const CONFIGS: [Column; 3] = [
-    Column("config", "its name"),
-    Column("value", "its value"),
-    Column("own", "whether it is the topic's own, and no default"),
+    Column("config", "configuration name"),
+    Column("value", "configuration value"),
+    Column("overridden", "whether the value is set on the topic instead of being a default"),
 ];
 
 const TRIMMED: [Column; 4] = [
-    Column("topic", "its name"),
-    Column("partition", "its index"),
-    Column("first", "its first offset now"),
-    Column("before", "its first offset afterwards"),
+    Column("topic", "topic name"),
+    Column("partition", "partition number"),
+    Column("log_start_offset", "log start offset before trimming"),
+    Column("new_log_start_offset", "log start offset after trimming"),
 ];
 
 const DELETED: [Column; 3] = [
-    Column("topic", "its name"),
-    Column("partitions", "how many it has"),
-    Column("records", "offsets that it has, and about so many records"),
+    Column("topic", "topic name"),
+    Column("partitions", "partition count"),
+    Column("records", "approximate record count, computed from offsets"),
 ];
 
 const RATES: [Column; 3] = [
-    Column("topic", "its name"),
-    Column("records", "so many have come in this second"),
-    Column(
-        "next",
-        "the offsets of the next records, of all partitions together",
-    ),
+    Column("topic", "topic name"),
+    Column("records", "records produced in the last second"),
+    Column("log_end_offset", "sum of the log end offsets of all partitions"),
 ];
 
-/// `KEY=VALUE`.
+/// Parses `KEY=VALUE` arguments.
 fn pairs(pairs: &[String]) -> Result<Vec<(String, String)>, Usage> {
     let pair = |pair: &String| {
         let (key, value) = pair
             .split_once('=')
-            .ok_or_else(|| Usage(format!("`{pair}` sets nothing: write KEY=VALUE")))?;
+            .ok_or_else(|| Usage(format!("invalid configuration `{pair}`: expected KEY=VALUE")))?;
         Ok((key.to_owned(), value.to_owned()))
     };
     pairs.iter().map(pair).collect()
@@ -277,7 +271,7 @@ impl Describe {
     }
 
     fn configs(&self, client: &mut Blocking) -> anyhow::Result<Vec<Row>> {
-        // Some brokers answer for topics that are not there.
+        // Check that the topic exists, because some brokers return configurations for unknown topics.
         block_on(client.topic(&self.topic))?;
         let entries = block_on(client.configs(&self.topic))?.into_iter();
         let entries = entries.filter(|entry| self.all || entry.is_own);
@@ -289,10 +283,10 @@ impl Describe {
     fn partitions(&self, client: &mut Blocking) -> anyhow::Result<Vec<Row>> {
         let topic = block_on(client.topic(&self.topic))?;
         let bounds = block_on(client.bounds(&topic))?;
-        // A broker may not tell.
+        // Not every broker reports sizes.
         let sizes = block_on(client.sizes()).unwrap_or_default();
         let rows = topic.partitions.iter().map(|partition| {
-            // Who has no leader has nobody who could say.
+            // A partition without a leader has no known offsets.
             let bounds = bounds.get(&partition.index);
             vec![
                 json!(partition.index),
@@ -373,7 +367,7 @@ impl Delete {
 impl AddPartitions {
     fn run(&self) -> anyhow::Result<()> {
         if self.count < 1 {
-            return Err(Usage("a topic never has fewer partitions than before".to_owned()).into());
+            return Err(Usage("the number of partitions to add must be at least 1".to_owned()).into());
         }
         self.question.change(&self.topic, |target| {
             let mut client = target.connect()?;
@@ -388,16 +382,16 @@ impl AddPartitions {
 }
 
 impl Trim {
-    /// Partitions that have something before that place: their index, first offset, and the place.
+    /// Returns the partitions that have records to delete, with their current and new log start offsets.
     fn changes(&self) -> anyhow::Result<Vec<(i32, i64, i64)>> {
         let place = match Range::parse(&self.before, &Zoned::now())? {
             Range {
                 from: OffsetSpec::AfterStart(_),
                 ..
-            } => return Err(Usage("--before takes no +N".to_owned()).into()),
+            } => return Err(Usage("--before does not accept +N".to_owned()).into()),
             Range { from, to: None } => from,
             Range { .. } => {
-                return Err(Usage("--before takes one place, no range".to_owned()).into());
+                return Err(Usage("--before takes a single offset or time, not a range".to_owned()).into());
             }
         };
         let wanted: Vec<i32> = self.partition.into_iter().collect();
@@ -434,7 +428,7 @@ impl Trim {
 }
 
 impl Watch {
-    /// The offsets of the next records, of a topic's partitions together.
+    /// Returns the sum of the log end offsets of each topic.
     fn ends(&self, client: &mut Blocking) -> anyhow::Result<BTreeMap<Arc<str>, i64>> {
         let names: Vec<&str> = self.topics.iter().map(String::as_str).collect();
         let wanted = Some(names.as_slice()).filter(|names| !names.is_empty());
@@ -442,7 +436,7 @@ impl Watch {
         let topics = cluster.topics.values().filter(|topic| !topic.is_internal);
         let end = |topic: &Arc<Topic>| {
             if topic.error != 0 {
-                // It says which, and why.
+                // This fails with an error that names the topic and the cause.
                 block_on(client.topic(&topic.name))?;
             }
             let bounds = block_on(client.bounds(topic))?;

@@ -1,4 +1,4 @@
-//! `users`: who can log in with a password.
+//! `users`: manages the SCRAM credentials of SASL users.
 
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
 
@@ -15,19 +15,19 @@ use super::plan::Execute;
 
 use super::{Usage, credentials};
 
-/// What to do with users.
+/// The `users` subcommands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Users {
-    /// List them
+    /// List users
     List {
         #[command(flatten)]
         question: Question,
     },
-    /// Give a user a password, whether they had one or not
+    /// Create a user, or change a user's password
     Add(Add),
-    /// Let a user log in no more
+    /// Remove a user's credentials
     Remove {
-        /// Their name
+        /// User name
         name: String,
         #[command(flatten)]
         execute: Execute,
@@ -38,12 +38,12 @@ pub(crate) enum Users {
 
 #[derive(Debug, Args)]
 pub(crate) struct Add {
-    /// Their name
+    /// User name
     name: String,
-    /// Where the password is [default: it is asked for, or the first line of standard input]
+    /// Source of the password [default: a prompt, or the first line of standard input]
     #[arg(long, value_name = "file:PATH|env:NAME|command:WORDS")]
     password: Option<String>,
-    /// How often it is hashed: what a thief of the credentials has to do for each guess
+    /// SCRAM iteration count. Higher values make stolen credentials harder to crack
     #[arg(long, default_value_t = ITERATIONS_GOOD)]
     iterations: i32,
     #[command(flatten)]
@@ -51,12 +51,9 @@ pub(crate) struct Add {
 }
 
 const COLUMNS: [Column; 3] = [
-    Column("user", "their name"),
-    Column(
-        "mechanism",
-        "by which they can log in; PLAIN goes with either",
-    ),
-    Column("iterations", "how often their password was hashed"),
+    Column("user", "user name"),
+    Column("mechanism", "SCRAM mechanism; either credential also works for PLAIN"),
+    Column("iterations", "SCRAM iteration count"),
 ];
 
 impl Users {
@@ -84,7 +81,7 @@ impl Users {
                     None => asked(&add.name)?,
                 };
                 if password.0.is_empty() {
-                    return Err(Usage("an empty password is none".to_owned()).into());
+                    return Err(Usage("the password must not be empty".to_owned()).into());
                 }
                 let mut client = target.connect()?;
                 let set = client.set_password(&add.name, &password, &Scram::ALL, add.iterations);
@@ -101,7 +98,7 @@ impl Users {
                 let own = all.into_iter().filter(|of| of.user == *name);
                 let own: Vec<Scram> = own.filter_map(|of| of.mechanism).collect();
                 if own.is_empty() {
-                    bail!("there is no user {name}");
+                    bail!("user {name} does not exist");
                 }
                 let is_meant = execute.is_meant();
                 if is_meant {
@@ -113,12 +110,12 @@ impl Users {
     }
 }
 
-/// A line of standard input; on a terminal nobody sees what is typed.
+/// Reads a password from standard input, with echo disabled on a terminal.
 fn asked(name: &str) -> anyhow::Result<Secret> {
     let input = std::io::stdin();
     let mut before = None;
     if input.is_terminal() {
-        write!(std::io::stderr(), "Password of {name}: ")?;
+        write!(std::io::stderr(), "Password for {name}: ")?;
         std::io::stderr().flush()?;
         let shown = tcgetattr(&input)?;
         let mut hidden = shown.clone();

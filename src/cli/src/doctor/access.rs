@@ -1,4 +1,4 @@
-//! Who can come in, and who can read the keys.
+//! Security checks: unauthenticated listeners, private key permissions and SCRAM iteration counts.
 
 use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt as _;
@@ -12,16 +12,16 @@ use super::finding::Finding;
 const LISTENERS: &str = "listeners";
 const KEYS: &str = "private keys";
 
-/// A listener, as far as it matters who can come in.
+/// The access-related properties of a listener.
 #[derive(Debug, Clone)]
 pub(super) struct Door {
     pub(super) name: String,
     pub(super) address: IpAddr,
-    /// Whether clients have to show who they are.
+    /// Whether the listener requires SASL or a client certificate.
     pub(super) is_guarded: bool,
 }
 
-/// Each listener's.
+/// Returns the access-related properties of each listener.
 pub(super) fn doors(config: &ServerConfig) -> Vec<Door> {
     let door = |listener: &tailwater_server::ListenerConfig| {
         use tailwater_security::tls::ClientAuth::Required;
@@ -38,7 +38,7 @@ pub(super) fn doors(config: &ServerConfig) -> Vec<Door> {
     config.listeners.iter().map(door).collect()
 }
 
-/// Files that hold a private key.
+/// Returns the configured private key files.
 pub(super) fn keys(config: &ServerConfig) -> Vec<PathBuf> {
     let all = config
         .listeners
@@ -63,12 +63,12 @@ pub(super) fn examine(asked: &Asked) -> Vec<Finding> {
         .iter()
         .find(|door| !door.is_guarded && !door.address.is_loopback());
     findings.push(match open {
-        None => Finding::ok(LISTENERS, "whoever comes from elsewhere shows who they are"),
+        None => Finding::ok(LISTENERS, "all remote clients must authenticate"),
         Some(door) => Finding::advice(
             LISTENERS,
-            format!("{} on {} lets everybody in", door.name, door.address),
+            format!("{} on {} accepts unauthenticated clients", door.name, door.address),
             "tailwater serve --secure, or --listen SASL_SSL://HOST:PORT (docs/security.md)",
-            "Who reaches this address can read, write and delete everything.",
+            "anyone who can reach this address can read, write and delete all data",
         ),
     });
     for key in &asked.keys {
@@ -77,17 +77,17 @@ pub(super) fn examine(asked: &Asked) -> Vec<Finding> {
             Err(error) => Finding::not_readable(KEYS, format!("{shown}: {error}")),
             Ok(of) if of.mode() & 0o077 != 0 => Finding::problem(
                 KEYS,
-                format!("others than its owner can read {shown}"),
+                format!("{shown} is accessible to users other than its owner"),
                 format!("chmod 600 {shown}"),
-                "Who has the key can pretend to be this broker.",
+                "anyone with the key can impersonate this broker",
             ),
-            Ok(_) => Finding::ok(KEYS, format!("only its owner reads {shown}")),
+            Ok(_) => Finding::ok(KEYS, format!("{shown} is readable only by its owner")),
         });
     }
     findings
 }
 
-/// How well the passwords are hashed of a broker that runs.
+/// Checks the SCRAM iteration counts on a running broker.
 #[cfg(feature = "tools")]
 pub(super) fn passwords(client: &Path) -> Result<Finding, String> {
     use tailwater_client::security::ITERATIONS_GOOD;
@@ -101,24 +101,24 @@ pub(super) fn passwords(client: &Path) -> Result<Finding, String> {
         Some(of) if of.iterations < ITERATIONS_GOOD => Finding::advice(
             PASSWORDS,
             format!(
-                "that of {} is hashed {} times",
+                "the password of {} uses only {} SCRAM iterations",
                 one_line(&of.user),
                 of.iterations
             ),
             format!(
-                "tailwater users add {}, which asks for a new one",
+                "tailwater users add {} (prompts for a new password)",
                 shell_word(&of.user)
             ),
-            "Who steals the data directory guesses weakly hashed ones first: a super user's opens everything.",
+            "a low iteration count makes passwords easier to crack from a stolen data directory; a super user's password grants full access",
         ),
         _ => Finding::ok(
             PASSWORDS,
-            format!("all are hashed {ITERATIONS_GOOD} times at least"),
+            format!("all use at least {ITERATIONS_GOOD} SCRAM iterations"),
         ),
     })
 }
 
 #[cfg(not(feature = "tools"))]
 pub(super) fn passwords(_: &Path) -> Result<Finding, String> {
-    Err("this binary was built without the commands that speak to a broker".to_owned())
+    Err("this binary was built without the client commands (feature `tools`)".to_owned())
 }

@@ -1,5 +1,4 @@
-//! The cores of the shards: whether they are the process's, each shard's own, and at full speed; and
-//! who interrupts them.
+//! CPU checks: availability, sharing between shards, frequency scaling and interrupt affinity.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +8,7 @@ use super::finding::Finding;
 use super::system::{System, cores, list};
 use super::{Asked, disk};
 
-const CORES: &str = "cores";
+const CORES: &str = "CPUs";
 const SIBLINGS: &str = "hyperthreads";
 const GOVERNOR: &str = "CPU governor";
 const DISK_INTERRUPTS: &str = "disk interrupts";
@@ -32,23 +31,23 @@ fn own_cores(system: &System, asked: &Asked) -> Finding {
     };
     let (shards, own) = (asked.cpus.len(), asked.cores());
     let seen = format!(
-        "{shards} shards on cores {}; this process may use {}",
+        "{shards} shards on CPUs {}; available to this process: {}",
         list(&own),
         list(&allowed)
     );
     let is_spinning = asked.poll != Poll::Park;
     let takes_all = is_spinning && own.len() == allowed.len();
     if let Some(cpu) = own.iter().find(|cpu| !allowed.contains(cpu)) {
-        let change = format!("--cpus without {cpu}, or a cpuset and affinity with it");
-        let why = "a shard is a thread that is pinned to its core";
+        let change = format!("remove {cpu} from --cpus, or add it to the cpuset and CPU affinity");
+        let why = "each shard is a thread that must be pinned to its CPU";
         Finding::problem(CORES, seen, change, why)
     } else if shards > own.len() {
         let change = format!("--shards {}", own.len());
-        let why = "shards that share a core take turns on it, milliseconds at a time";
+        let why = "shards that share a CPU preempt each other for milliseconds at a time";
         Finding::advice(CORES, seen, change, why)
     } else if takes_all && own.len() > 1 {
         let change = format!("--shards {}", own.len() - 1);
-        let why = "shards that look on leave no core to the kernel's own threads, which interrupts and syncs need";
+        let why = "busy-polling shards leave no CPU for the kernel threads that handle interrupts and fsyncs";
         Finding::advice(CORES, seen, change, why)
     } else {
         Finding::ok(CORES, seen)
@@ -78,7 +77,7 @@ fn siblings(system: &System, asked: &Asked) -> Finding {
             list(&shared)
         ),
         "--cpus with one thread of each physical core",
-        "two threads of a core share its caches and units, so that each shard's time depends on the other's",
+        "hyperthreads share caches and execution units, so the shards slow each other down",
     )
 }
 
@@ -87,7 +86,7 @@ fn governor(system: &System, asked: &Asked) -> Finding {
     let (mut slow, mut name) = (Vec::new(), String::new());
     for cpu in &asked.cores() {
         let Some(governor) = system.read(&path(cpu)) else {
-            let seen = format!("{} (a virtual machine mostly has none)", path(cpu));
+            let seen = format!("{} (usually absent in virtual machines)", path(cpu));
             return Finding::not_readable(GOVERNOR, seen);
         };
         if governor != "performance" {
@@ -100,9 +99,9 @@ fn governor(system: &System, asked: &Asked) -> Finding {
     }
     Finding::advice(
         GOVERNOR,
-        format!("{name} on cores {}", list(&slow)),
+        format!("{name} on CPUs {}", list(&slow)),
         format!("cpupower -c {} frequency-set -g performance", list(&slow)),
-        "a core that has slowed down while it slept answers the first requests slowly",
+        "a CPU that has lowered its frequency while idle serves the next requests slowly",
     )
 }
 
@@ -111,18 +110,18 @@ fn disk_interrupts(system: &System, asked: &Asked) -> Finding {
     let Some(device) = device else {
         return Finding::not_readable(
             DISK_INTERRUPTS,
-            "the block device that commits are written to",
+            "the block device of the WAL",
         );
     };
     let numbers = system.interrupts_of(&device.dir);
     let taking = system.cores_of(&numbers).filter(|cores| !cores.is_empty());
     let Some(taking) = taking else {
-        let seen = format!("those of {}, in /sys and /proc/interrupts", device.name);
+        let seen = format!("interrupts of {} in /sys and /proc/interrupts", device.name);
         return Finding::not_readable(DISK_INTERRUPTS, seen);
     };
     let own = asked.cores();
     let seen = format!(
-        "{} on cores {}; shards on {}",
+        "{} on CPUs {}; shards on {}",
         device.name,
         list(&taking),
         list(&own)
@@ -137,10 +136,10 @@ fn disk_interrupts(system: &System, asked: &Asked) -> Finding {
             DISK_INTERRUPTS,
             seen,
             format!(
-                "--cpus without {}, or another core in /proc/irq/N/smp_affinity_list of {numbers:?}",
+                "remove {} from --cpus, or set another CPU in /proc/irq/N/smp_affinity_list for IRQs {numbers:?}",
                 list(&met)
             ),
-            "a shard that spins on the core of the disk's interrupts waits for them at its own expense",
+            "a busy-polling shard competes with the disk's interrupt handling on the same CPU",
         ),
         (Poll::Park | Poll::Adaptive { .. }, true) => Finding::advice(
             DISK_INTERRUPTS,
@@ -149,7 +148,7 @@ fn disk_interrupts(system: &System, asked: &Asked) -> Finding {
                 "try --cpus {} for the shard with the most writes",
                 list(&taking)
             ),
-            "on the core that takes the disk's interrupts a durable write needs no wake from another core",
+            "a shard on the CPU that handles disk interrupts avoids a cross-CPU wakeup for each durable write",
         ),
         _ => Finding::ok(DISK_INTERRUPTS, seen),
     }
@@ -162,12 +161,12 @@ fn network_interrupts(system: &System, asked: &Asked) -> Finding {
         let dir = system.path(&format!("/sys/class/net/{name}/device"));
         let numbers = system.interrupts_of(&dir);
         if let Some(cores) = system.cores_of(&numbers).filter(|cores| !cores.is_empty()) {
-            seen.push(format!("{name} on cores {}", list(&cores)));
+            seen.push(format!("{name} on CPUs {}", list(&cores)));
             taking.extend(cores);
         }
     }
     if seen.is_empty() {
-        let what = "no network device with interrupts of its own in /sys/class/net";
+        let what = "no network device with dedicated interrupts in /sys/class/net";
         return Finding::not_readable(NETWORK_INTERRUPTS, what);
     }
     let own = asked.cores();
@@ -188,7 +187,7 @@ fn network_interrupts(system: &System, asked: &Asked) -> Finding {
                 "echo {} > /proc/irq/N/smp_affinity_list (stop irqbalance first)",
                 list(&free)
             ),
-            "a shard's core that takes the network's interrupts does their work, for other shards too",
+            "network interrupts take CPU time from that shard, including for other shards' traffic",
         );
     }
     Finding::ok(NETWORK_INTERRUPTS, seen)

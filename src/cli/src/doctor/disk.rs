@@ -1,4 +1,4 @@
-//! File system and block device of the data directory, and of the write-ahead log if that lies elsewhere.
+//! Checks the file system and block device of the data directory, and of the WAL directory if it is separate.
 
 use std::path::{Path, PathBuf};
 
@@ -13,7 +13,7 @@ const SCHEDULER: &str = "I/O scheduler";
 const WRITE_CACHE: &str = "write cache";
 const SPACE: &str = "free space";
 
-/// What the broker reads and writes at least.
+/// The broker's minimum I/O size.
 const BLOCK_BYTES: u64 = 4096;
 
 /// A line of /proc/self/mountinfo.
@@ -23,7 +23,7 @@ pub(crate) struct Mount {
     pub(crate) at: PathBuf,
     pub(crate) kind: String,
     pub(crate) source: String,
-    /// Of the mount and of the file system.
+    /// Mount options and superblock options combined.
     pub(crate) options: Vec<String>,
 }
 
@@ -35,7 +35,7 @@ impl Mount {
         let options = left.get(5)?.split(',').chain(right.get(2)?.split(','));
         Some(Self {
             device: (*left.get(2)?).to_owned(),
-            // The kernel writes blanks in it as \040.
+            // The kernel escapes spaces in the path as \040.
             at: PathBuf::from(left.get(4)?.replace("\\040", " ")),
             kind: (*right.first()?).to_owned(),
             source: (*right.get(1)?).to_owned(),
@@ -48,7 +48,7 @@ impl Mount {
     }
 }
 
-/// The mount that holds a path: the deepest, and of those at one place the latest.
+/// Returns the mount that contains `path`: the deepest one, and the most recent if several share a mount point.
 pub(crate) fn mount_of(system: &System, path: &Path) -> Option<Mount> {
     let text = system.read("/proc/self/mountinfo")?;
     let mounts = text.lines().filter_map(Mount::parse);
@@ -57,12 +57,12 @@ pub(crate) fn mount_of(system: &System, path: &Path) -> Option<Mount> {
         .max_by_key(|mount| mount.at.components().count())
 }
 
-/// The mount that commits are written to.
+/// Returns the mount that contains the WAL.
 pub(crate) fn commit_mount(system: &System, asked: &Asked) -> Option<Mount> {
     mount_of(system, asked.wal_dir.as_ref().unwrap_or(&asked.data_dir))
 }
 
-/// A disk, as /sys has it: of a partition, the whole one.
+/// A block device in /sys. For a partition, this is the whole disk.
 pub(crate) struct Device {
     pub(crate) name: String,
     pub(crate) dir: PathBuf,
@@ -74,7 +74,7 @@ impl Device {
     }
 }
 
-/// The device below a mount; `None` for file systems that have none, or more than one.
+/// Returns the block device of a mount, or `None` if the file system has none or several.
 pub(crate) fn device(system: &System, mount: &Mount) -> Option<Device> {
     let by_number = system.path(&format!("/sys/dev/block/{}", mount.device));
     let name = mount.source.strip_prefix("/dev/");
@@ -96,7 +96,7 @@ pub(crate) fn examine(system: &System, asked: &Asked, probes: &Probes) -> Vec<Fi
     if let Some(dir) = &asked.wal_dir {
         let of_wal = examine_dir(system, dir, probes.wal_direct_io);
         findings.extend(of_wal.into_iter().map(|finding| Finding {
-            seen: format!("of --wal-dir: {}", finding.seen),
+            seen: format!("--wal-dir: {}", finding.seen),
             ..finding
         }));
     }
@@ -136,32 +136,32 @@ fn file_system(mount: &Mount) -> Finding {
             FILE_SYSTEM,
             seen,
             "--data-dir on ext4 or xfs",
-            "what is in memory only survives neither a power cut nor a reboot",
+            "data in an in-memory file system is lost on power loss or reboot",
         ),
         _ => Finding::advice(
             FILE_SYSTEM,
             seen,
             "--data-dir on ext4 or xfs",
-            "these two are what the broker is tested on; others copy blocks, or sync them otherwise",
+            "the broker is tested on ext4 and xfs; other file systems may use copy-on-write or have different fsync behaviour",
         ),
     }
 }
 
-/// A problem by itself, or all that could be better.
+/// Checks the mount options. Returns either one problem or all applicable advice.
 fn options(mount: &Mount) -> Vec<Finding> {
     let seen = mount.options.join(",");
     let at = mount.at.display();
     let remount = |options: &str| format!("mount -o remount,{options} {at}");
     if mount.has("nobarrier") || mount.has("barrier=0") {
-        let why = "without barriers fdatasync does not reach the disk's volatile cache: what was acknowledged is lost in a power cut";
+        let why = "without write barriers, fdatasync does not flush the disk's volatile cache, so acknowledged records can be lost on power loss";
         return vec![Finding::problem(OPTIONS, seen, remount("barrier=1"), why)];
     }
     if mount.has("ro") {
-        let why = "nothing can be written to it";
+        let why = "the file system is mounted read-only";
         return vec![Finding::problem(OPTIONS, seen, remount("rw"), why)];
     }
     if mount.has("data=journal") {
-        let why = "with it the file system has no direct I/O, and writes everything twice";
+        let why = "data=journal disables direct I/O and writes all data twice";
         let change = format!("mount {at} with data=ordered, in /etc/fstab");
         return vec![Finding::problem(OPTIONS, seen, change, why)];
     }
@@ -169,17 +169,17 @@ fn options(mount: &Mount) -> Vec<Finding> {
         (
             "discard",
             "nodiscard",
-            "each deleted segment has the device discard its blocks at once, beside the writes of commits; fstrim does the same when it suits",
+            "deleting a segment issues discards that compete with WAL writes; run fstrim periodically instead",
         ),
         (
             "strictatime",
             "relatime",
-            "each read makes a write of the file's time of access",
+            "strictatime causes an access time update on every read",
         ),
         (
             "sync",
             "async",
-            "every write is synced, whether anybody waits for that or not",
+            "the sync option makes every write synchronous, even when durability is not needed",
         ),
     ];
     let found = advice.into_iter().filter(|(option, ..)| mount.has(option));
@@ -187,7 +187,7 @@ fn options(mount: &Mount) -> Vec<Finding> {
         .map(|(_, instead, why)| Finding::advice(OPTIONS, seen.clone(), remount(instead), why))
         .collect();
     if mount.kind == "ext4" && !mount.has("lazytime") && !mount.has("noatime") {
-        let why = "times of files are then not written to the journal by the way; how much it buys was not measured";
+        let why = "lazytime avoids journal writes for file timestamps (the benefit has not been measured)";
         findings.push(Finding::advice(
             OPTIONS,
             seen.clone(),
@@ -203,7 +203,7 @@ fn options(mount: &Mount) -> Vec<Finding> {
 
 fn no_device(check: &'static str, mount: &Mount) -> Finding {
     let what = format!(
-        "no block device of {} ({}) in /sys",
+        "no block device for {} ({}) in /sys",
         mount.source, mount.kind
     );
     Finding::not_readable(check, what)
@@ -216,7 +216,7 @@ fn scheduler(device: Option<&Device>, mount: &Mount) -> Finding {
     let Some(text) = device.queue("scheduler") else {
         return Finding::not_readable(SCHEDULER, format!("queue/scheduler of {}", device.name));
     };
-    // One that has no choice says so without brackets.
+    // A device without a choice of schedulers lists its value without brackets.
     let scheduler = chosen(&text).unwrap_or(&text);
     let seen = format!("{scheduler} on {}", device.name);
     if scheduler == "none" {
@@ -224,7 +224,7 @@ fn scheduler(device: Option<&Device>, mount: &Mount) -> Finding {
     }
     let change = format!("echo none > /sys/block/{}/queue/scheduler", device.name);
     let why =
-        "it holds writes back to sort them, which a device with queues of its own does better";
+        "the scheduler delays writes to reorder them, which a device with its own queues does better";
     Finding::advice(SCHEDULER, seen, change, why)
 }
 
@@ -236,15 +236,14 @@ fn write_cache(device: Option<&Device>, mount: &Mount) -> Finding {
         Some("write back") => Finding::ok(
             WRITE_CACHE,
             format!(
-                "{} has a volatile one, and the kernel flushes it at each fdatasync",
+                "{} has a volatile write cache, which the kernel flushes on every fdatasync",
                 device.name
             ),
         ),
         Some("write through") => Finding::ok(
             WRITE_CACHE,
             format!(
-                "{} says that it has no volatile one, so that fdatasync flushes nothing: true of devices with \
-                 protection against power loss, and of virtual disks if their host makes it so",
+                "{} reports no volatile write cache, so fdatasync sends no flush; this is safe with power-loss protection, or on a virtual disk whose host guarantees durability",
                 device.name
             ),
         ),
@@ -258,12 +257,12 @@ fn direct(device: Option<&Device>, works: Option<bool>) -> Finding {
     let sized = block.map_or("blocks of unknown size".to_owned(), |bytes| {
         format!("blocks of {bytes} bytes")
     });
-    let why = "without it nothing that was written is known to be on the disk";
+    let why = "the broker needs direct I/O to know that written data is on disk";
     match (works, block) {
-        (None, _) => Finding::not_readable(DIRECT, "no file without a name can be opened there"),
+        (None, _) => Finding::not_readable(DIRECT, "cannot open a temporary file (O_TMPFILE) in the directory"),
         (Some(false), _) => Finding::problem(
             DIRECT,
-            "not on this file system",
+            "not supported by this file system",
             "--data-dir on ext4 or xfs",
             why,
         ),
@@ -283,19 +282,19 @@ fn space(asked: &Asked, probes: &Probes) -> Finding {
     };
     let logs = asked.wal_bytes.saturating_mul(asked.cpus.len() as u64);
     let seen = format!(
-        "{} of {}; kept free {}, write-ahead logs {}",
+        "{} of {} free; reserve {}, WALs {}",
         size(space.free_bytes),
         size(space.total_bytes),
         size(asked.reserve_bytes),
         size(logs)
     );
-    let change = "free some, or lower --disk-reserve or --wal-size";
+    let change = "free up disk space, or lower --disk-reserve or --wal-size";
     if space.free_bytes < asked.reserve_bytes {
-        let why = "below the reserve produce is refused";
+        let why = "produce requests are rejected while free space is below the reserve";
         Finding::problem(SPACE, seen, change, why)
     } else if space.free_bytes < asked.reserve_bytes.saturating_add(logs) {
         let why =
-            "the logs alone may take what is left above the reserve, if they are not there already";
+            "unless the WALs already exist, creating them would use all free space above the reserve";
         Finding::advice(SPACE, seen, change, why)
     } else {
         Finding::ok(SPACE, seen)

@@ -1,15 +1,15 @@
-//! What a check has found.
+//! The result of a `doctor` check.
 
-/// How it is.
+/// The outcome of a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Verdict {
-    /// As it should be.
+    /// Nothing needs to change.
     Ok,
-    /// It works, and would be better otherwise.
+    /// The broker works, but the setup could be improved.
     Advice,
-    /// The broker cannot start, or cannot keep what it promises.
+    /// The broker cannot start, or cannot keep its guarantees.
     Problem,
-    /// Nothing is known.
+    /// The information needed for the check could not be read.
     NotReadable,
 }
 
@@ -24,16 +24,16 @@ impl Verdict {
     }
 }
 
-/// One check's.
+/// The result of one check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Finding {
     pub(crate) check: &'static str,
     pub(crate) verdict: Verdict,
-    /// What was seen; of what is not readable, where it was looked for.
+    /// The observed value or, if it could not be read, where it was looked for.
     pub(crate) seen: String,
-    /// What to change: the command, where there is one. Empty when nothing is.
+    /// The suggested fix, as a command where possible. Empty if none is needed.
     pub(crate) change: String,
-    /// Why, in a sentence.
+    /// The reason for the fix.
     pub(crate) why: &'static str,
 }
 

@@ -1,4 +1,4 @@
-//! The kernel, its rings, its clock, and the limits that it has for this process.
+//! Checks the kernel version, io_uring, the clock source and this process's resource limits.
 
 use tailwater_server::Engine;
 use tailwater_shards as shards;
@@ -16,11 +16,11 @@ const FILES: &str = "open files";
 
 const CAP_SYS_RESOURCE: u32 = 24;
 
-/// Of what the best engine needs and does not get.
+/// The reason given when a requirement of the preferred engine is not met.
 const ANOTHER_ENGINE: &str =
-    "the broker starts all the same, on an engine that needs less and is slower";
+    "the broker will fall back to a slower engine with fewer requirements";
 
-/// Below this room for connections it is worth a word.
+/// `doctor` warns if the open file limit allows fewer connections than this.
 const FEW_CONNECTIONS: usize = 10_000;
 
 pub(crate) fn examine(system: &System, asked: &Asked, probes: &Probes) -> Vec<Finding> {
@@ -41,18 +41,18 @@ fn kernel(system: &System, asked: Option<Engine>) -> Finding {
         .split(|c: char| !c.is_ascii_digit())
         .map_while(|number| number.parse::<u32>().ok());
     let Some(version) = numbers.next().zip(numbers.next()) else {
-        return Finding::not_readable(KERNEL, format!("`{release}` is no release"));
+        return Finding::not_readable(KERNEL, format!("cannot parse kernel release `{release}`"));
     };
     let (least, better) = asked.unwrap_or(Engine::Uring).kernels();
     let newer = |(major, minor)| format!("boot Linux {major}.{minor} or newer");
     if version < least {
-        let why = "the engine is built on what older kernels do not have";
+        let why = "the engine needs features that older kernels lack";
         match asked {
             Some(_) => Finding::problem(KERNEL, release, newer(least), why),
             None => Finding::advice(KERNEL, release, newer(least), ANOTHER_ENGINE),
         }
     } else if version < better {
-        let why = "newer kernels do the same with fewer interruptions of the shards";
+        let why = "newer kernels interrupt the shards less often";
         Finding::advice(KERNEL, release, newer(better), why)
     } else {
         Finding::ok(KERNEL, release)
@@ -62,12 +62,12 @@ fn kernel(system: &System, asked: Option<Engine>) -> Finding {
 fn io_uring(asked: Option<Engine>, probes: &Probes) -> Finding {
     match (&probes.io_uring, asked) {
         (_, Some(Engine::Epoll)) => Finding::ok(IO_URING, "not used by --engine epoll"),
-        (Ok(()), _) => Finding::ok(IO_URING, "allowed, with all that is needed"),
+        (Ok(()), _) => Finding::ok(IO_URING, "available, with all required features"),
         (Err(refusal), None) => {
             Finding::advice(IO_URING, &*refusal.why, refusal.remedy, ANOTHER_ENGINE)
         }
         (Err(refusal), Some(_)) => {
-            let why = "the engine that was chosen does not start; without --engine the broker does";
+            let why = "the selected engine cannot start; without --engine the broker falls back to another one";
             Finding::problem(IO_URING, &*refusal.why, refusal.remedy, why)
         }
     }
@@ -75,7 +75,7 @@ fn io_uring(asked: Option<Engine>, probes: &Probes) -> Finding {
 
 fn clock(system: &System) -> Finding {
     const DIR: &str = "/sys/devices/system/clocksource/clocksource0";
-    // Those that a process reads without entering the kernel.
+    // Clock sources that can be read without a system call.
     const FAST: [&str; 4] = [
         "tsc",
         "kvm-clock",
@@ -96,11 +96,11 @@ fn clock(system: &System) -> Finding {
         words.any(|word| word == **name)
     });
     let change = fast.map_or_else(
-        || "boot with clocksource=tsc tsc=reliable if the processor's counter is stable".to_owned(),
+        || "boot with clocksource=tsc tsc=reliable if the CPU's TSC is stable".to_owned(),
         |name| format!("echo {name} > {current}"),
     );
     let why =
-        "each request reads the clock several times, and this one costs a system call or worse";
+        "each request reads the clock several times, and this clock source costs at least a system call per read";
     Finding::advice(CLOCK, source, change, why)
 }
 
@@ -111,7 +111,7 @@ fn locked(system: &System, asked: &Asked) -> Finding {
     let shards = asked.cpus.len();
     let needed = shards::locked_bytes_needed(shards);
     let seen = format!(
-        "{} (at most {}), {} needed for {shards} shards",
+        "{} (hard limit {}), {} needed for {shards} shards",
         size(soft),
         size(hard),
         size(needed)
@@ -124,12 +124,12 @@ fn locked(system: &System, asked: &Asked) -> Finding {
         return Finding::ok(LOCKED, format!("{seen}; this process may raise it"));
     }
     let change = format!(
-        "ulimit -l {} (LimitMEMLOCK= of systemd, --ulimit memlock= of a container)",
+        "ulimit -l {} (systemd: LimitMEMLOCK=, container: --ulimit memlock=)",
         needed >> 10
     );
-    let why = "the rings and what is registered with them are locked";
+    let why = "io_uring rings and registered buffers count as locked memory";
     match asked.engine {
-        Some(Engine::Epoll) => Finding::ok(LOCKED, format!("{seen}, but not by --engine epoll")),
+        Some(Engine::Epoll) => Finding::ok(LOCKED, format!("{seen}, but not with --engine epoll")),
         Some(_) => Finding::problem(LOCKED, seen, change, why),
         None => Finding::advice(LOCKED, seen, change, ANOTHER_ENGINE),
     }
@@ -140,12 +140,12 @@ fn files(system: &System, asked: &Asked) -> Finding {
         return Finding::not_readable(FILES, "/proc/self/limits");
     };
     let room = machine::connections_within(hard, asked.cpus.len(), asked.wal_bytes);
-    let seen = format!("at most {hard}, which leaves room for {room} connections");
+    let seen = format!("hard limit {hard}, enough for {room} connections");
     let change = |files: u64| {
-        format!("ulimit -Hn {files} (LimitNOFILE= of systemd, --ulimit nofile= of a container)")
+        format!("ulimit -Hn {files} (systemd: LimitNOFILE=, container: --ulimit nofile=)")
     };
-    let why = "each connection is an open file, and those that logs need are kept free of them";
-    // As many more files as there are connections missing.
+    let why = "each connection needs a file descriptor, in addition to those reserved for log files";
+    // Raise the limit by one file per missing connection.
     let missing = |wanted: usize| hard.saturating_add((wanted - room) as u64);
     match asked.connections_max {
         Some(wanted) if wanted > room => {

@@ -1,4 +1,4 @@
-//! Memory: what there is for the budget, and who may take it away or move it.
+//! Memory checks: available memory, swap, transparent huge pages and tmpfs for the staging buffers.
 
 use super::disk::mount_of;
 use super::finding::Finding;
@@ -10,10 +10,10 @@ const SWAP: &str = "swap";
 const PAGES: &str = "huge pages";
 const TMPFS: &str = "tmpfs";
 
-/// Where a tmpfs mostly is.
+/// The usual location of a tmpfs.
 pub(crate) const SHM: &str = "/dev/shm";
 
-/// With less it is not worth much.
+/// A tmpfs with less free space than this is of little use for staging.
 const SHM_BYTES_FEW: u64 = 64 << 20;
 
 pub(crate) fn examine(system: &System, asked: &Asked, probes: &Probes) -> Vec<Finding> {
@@ -40,7 +40,7 @@ fn memory(system: &System, asked: &Asked) -> Finding {
         return Finding::ok(MEMORY, seen);
     }
     let change = format!("--memory {}MiB", (available / 2) >> 20);
-    let why = "the budget is taken as it is needed, and a process without memory is killed";
+    let why = "memory is allocated on demand, so the broker could be killed when the host runs out";
     Finding::problem(MEMORY, seen, change, why)
 }
 
@@ -59,8 +59,8 @@ fn swap(system: &System) -> Finding {
     Finding::advice(
         SWAP,
         areas.join(", "),
-        "swapoff -a, or MemorySwapMax=0 of systemd",
-        "a shard that meets a page which was swapped out stands still, with all its connections, until it is read",
+        "swapoff -a (systemd: MemorySwapMax=0)",
+        "touching a swapped-out page stalls the shard and all its connections until the page is read back",
     )
 }
 
@@ -77,7 +77,7 @@ fn huge_pages(system: &System) -> Finding {
         PAGES,
         mode,
         format!("echo madvise > {PATH}"),
-        "the kernel then clears two MiB where four KiB were touched, in the middle of a request, and the resident memory grows",
+        "a page fault then zeroes 2 MiB instead of 4 KiB in the middle of a request, and resident memory grows",
     )
 }
 
@@ -88,7 +88,7 @@ fn tmpfs(system: &System, asked: &Asked, probes: &Probes) -> Finding {
     let dir = asked.staging_dir.display();
     let mount = mount_of(system, &asked.staging_dir);
     let is_tmpfs = mount.is_some_and(|mount| mount.kind == "tmpfs");
-    let why = "acks=1 can be answered from there (--staging-dir), and is never held up by the disk";
+    let why = "with --staging-dir on tmpfs, acks=1 requests are never delayed by the disk";
     match probes.staging.filter(|_| is_tmpfs) {
         Some(space) if space.free_bytes >= SHM_BYTES_FEW => Finding::ok(
             TMPFS,
@@ -105,7 +105,7 @@ fn tmpfs(system: &System, asked: &Asked, probes: &Probes) -> Finding {
                 size(space.free_bytes),
                 size(space.total_bytes)
             ),
-            format!("mount -o remount,size=1G {dir} (--shm-size=1g of a container)"),
+            format!("mount -o remount,size=1G {dir} (container: --shm-size=1g)"),
             why,
         ),
         None => Finding::advice(

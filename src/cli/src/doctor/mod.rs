@@ -1,10 +1,11 @@
-//! `tailwater doctor`: what the broker's latency depends on, as this machine has it, and what to change.
+//! `tailwater doctor`: checks the host settings that affect the broker's latency and suggests fixes.
 //!
-//! Owns the checks. Each says what was seen; what could not be read is told as that, never as good.
-//! Nothing is altered: files of /proc and /sys are read, rings are made and closed, and a file that never
-//! has a name is opened in the data directory.
+//! Each check reports what it observed. A value that cannot be read is reported as such, never as ok. The checks change
+//! nothing: they read /proc and /sys, create and close io_uring rings, and open an unnamed temporary file in the data
+//! directory.
 //!
-//! Checks read through a [`System`], whose root a test chooses, and [`Probes`], which it makes up.
+//! Checks get their input through [`System`] and [`Probes`], so tests can substitute a fake root directory and fake
+//! probe results.
 
 mod access;
 mod cores;
@@ -28,52 +29,53 @@ use crate::settings::{CommandLine, Settings};
 use finding::{Finding, Verdict};
 use system::System;
 
-/// What the broker is to be started with, as far as the checks depend on it.
+/// The broker settings that the checks depend on.
 #[derive(Debug, Clone)]
 pub(crate) struct Asked {
     data_dir: PathBuf,
-    /// If it is not in the data directory.
+    /// The WAL directory, if it is outside the data directory.
     wal_dir: Option<PathBuf>,
-    /// Where the staging rings are to be; in the data directory or without any, where they could be.
+    /// The staging directory to check: the configured one, or /dev/shm if staging is in the data directory or disabled.
     staging_dir: PathBuf,
     wal_bytes: u64,
     reserve_bytes: u64,
     cpus: Vec<usize>,
     poll: Poll,
-    /// If somebody chose it.
+    /// The engine, if one was selected explicitly.
     engine: Option<Engine>,
     memory_bytes: u64,
-    /// `max.connections`, if somebody set it.
+    /// `max.connections`, if it was set explicitly.
     connections_max: Option<usize>,
-    /// Where clients come in.
+    /// The client listeners.
     doors: Vec<access::Door>,
-    /// Files that hold a private key.
+    /// The private key files.
     keys: Vec<PathBuf>,
 }
 
-/// Why there is no io_uring that the engine could use, and what to do.
+/// The reason why the engine cannot use io_uring, and the fix.
 #[derive(Debug, Clone)]
 struct Refusal {
     why: String,
     remedy: &'static str,
 }
 
-/// What had to be tried.
+/// Results of the checks that must attempt an operation instead of reading a file.
 #[derive(Debug, Clone)]
 pub(crate) struct Probes {
-    /// Whether there are rings that do what the engine needs, the best one if nobody chose.
+    /// Whether io_uring supports the selected engine, or the preferred one if none was selected.
     io_uring: Result<(), Refusal>,
-    /// Whether the data directory has direct I/O; `None` where that could not be told.
+    /// Whether the data directory supports direct I/O; `None` if that could not be determined.
     direct_io: Option<bool>,
-    /// The same of the write-ahead log's own directory.
+    /// Whether the separate WAL directory supports direct I/O.
     wal_direct_io: Option<bool>,
-    /// Of the data directory's file system.
+    /// Space on the data directory's file system.
     space: Option<shards::Space>,
-    /// Of the staging directory's.
+    /// Space on the staging directory's file system.
     staging: Option<shards::Space>,
 }
 
-/// Looks at everything for a broker that would be started so. Problems are an error, so that scripts see.
+/// Runs all checks for the given broker settings and prints the results. Returns an error if problems are found, so
+/// that scripts can detect them.
 pub(crate) fn doctor(
     line: &CommandLine,
     secure: bool,
@@ -119,7 +121,7 @@ pub(crate) fn doctor(
 
 impl Asked {
     fn of(config: &ServerConfig, settings: &Settings) -> Self {
-        // As it was set: `config` has the clamped value.
+        // Use the value as configured; `config` has the clamped value.
         let connections_max = settings.value(boot::CONNECTIONS_MAX);
         Self {
             data_dir: existing(&config.data_dir),
@@ -141,7 +143,7 @@ impl Asked {
         }
     }
 
-    /// The cores, each once, in order.
+    /// Returns the shards' CPUs, sorted and deduplicated.
     fn cores(&self) -> Vec<usize> {
         let mut cores = self.cpus.clone();
         cores.sort_unstable();
@@ -150,7 +152,7 @@ impl Asked {
     }
 }
 
-/// The directory, or the one above it that is there: where it would be made.
+/// Returns `dir` or, if it does not exist yet, its nearest existing ancestor.
 fn existing(dir: &Path) -> PathBuf {
     let absolute = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
     let there = absolute.ancestors().find(|above| above.is_dir());
@@ -177,7 +179,7 @@ impl Probes {
     }
 }
 
-/// All checks, in the order in which they are told.
+/// Runs all checks, in report order.
 fn examine(system: &System, asked: &Asked, probes: &Probes) -> Vec<Finding> {
     let mut findings = kernel::examine(system, asked, probes);
     findings.extend(cores::examine(system, asked));

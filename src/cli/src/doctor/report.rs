@@ -1,4 +1,4 @@
-//! What was found, for people and for programs.
+//! Formats the `doctor` results as text or JSON.
 
 use std::fmt::Write as _;
 
@@ -11,17 +11,17 @@ use super::system::list;
 const VERDICT_WIDTH: usize = 13;
 const CHECK_WIDTH: usize = 19;
 
-/// A line for each check, with what to change below it, and a sum.
+/// Formats one line per check, followed by its fix and reason, and a summary line.
 pub(crate) fn text(asked: &Asked, findings: &[Finding]) -> String {
     let mut text = format!(
-        "{} shards on cores {}, data at {}\n",
+        "{} shards on CPUs {}, data at {}\n",
         asked.cpus.len(),
         list(&asked.cpus),
         asked.data_dir.display()
     );
     for finding in findings {
         let (verdict, check) = (finding.verdict.word(), finding.check);
-        // Writing to a string does not fail.
+        // Writing to a `String` cannot fail.
         let _ = writeln!(
             text,
             "{verdict:VERDICT_WIDTH$}{check:CHECK_WIDTH$}{}",
@@ -32,9 +32,9 @@ pub(crate) fn text(asked: &Asked, findings: &[Finding]) -> String {
             let _ = writeln!(
                 text,
                 "{indent}{:CHECK_WIDTH$}{}",
-                "  change", finding.change
+                "  fix", finding.change
             );
-            let _ = writeln!(text, "{indent}{:CHECK_WIDTH$}{}", "  because", finding.why);
+            let _ = writeln!(text, "{indent}{:CHECK_WIDTH$}{}", "  reason", finding.why);
         }
     }
     let sums = [
@@ -52,15 +52,15 @@ pub(crate) fn text(asked: &Asked, findings: &[Finding]) -> String {
     text
 }
 
-/// The same as one array of objects.
+/// Formats the results as a JSON array.
 pub(crate) fn json(findings: &[Finding]) -> Value {
     let one = |finding: &Finding| {
         json!({
             "check": finding.check,
-            "verdict": finding.verdict.word(),
-            "seen": finding.seen,
-            "change": finding.change,
-            "because": finding.why,
+            "status": finding.verdict.word(),
+            "observed": finding.seen,
+            "fix": finding.change,
+            "reason": finding.why,
         })
     };
     findings.iter().map(one).collect()

@@ -1,16 +1,16 @@
-//! The files by which a kernel tells of itself and of its machine.
+//! Reads system information from /proc and /sys.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-/// The files below a root: `/`, or one that a test has made.
+/// Access to /proc and /sys under a root directory: `/`, or a fake one in tests.
 #[derive(Debug)]
 pub(crate) struct System {
     root: PathBuf,
 }
 
 impl System {
-    /// The machine that this runs on.
+    /// Returns the real system.
     pub(crate) fn this() -> Self {
         Self::at("/")
     }
@@ -19,22 +19,22 @@ impl System {
         Self { root: root.into() }
     }
 
-    /// The path of one of its files, named from `/`.
+    /// Resolves an absolute path against the root.
     pub(crate) fn path(&self, path: &str) -> PathBuf {
         self.root.join(path.trim_start_matches('/'))
     }
 
-    /// A file's text, trimmed; `None` if it is not there or may not be read.
+    /// Returns a file's trimmed contents, or `None` if it is missing or unreadable.
     pub(crate) fn read(&self, path: &str) -> Option<String> {
         read(&self.path(path))
     }
 
-    /// The names in a directory, in order.
+    /// Returns the sorted names in a directory.
     pub(crate) fn list(&self, path: &str) -> Vec<String> {
         names(&self.path(path))
     }
 
-    /// The value of a line `NAME: VALUE`.
+    /// Returns the value of the line `NAME: VALUE` in a file.
     pub(crate) fn field(&self, path: &str, name: &str) -> Option<String> {
         let text = self.read(path)?;
         let of = |line: &str| {
@@ -44,7 +44,7 @@ impl System {
         text.lines().find_map(of)
     }
 
-    /// A limit of this process, soft and hard, in its unit; `u64::MAX` is none.
+    /// Returns the soft and hard value of one of this process's resource limits. `u64::MAX` means unlimited.
     pub(crate) fn limit(&self, name: &str) -> Option<(u64, u64)> {
         let text = self.read("/proc/self/limits")?;
         let line = text.lines().find(|line| line.starts_with(name))?;
@@ -56,14 +56,14 @@ impl System {
         Some((next()?, next()?))
     }
 
-    /// Whether this process has a capability, by its number.
+    /// Returns whether this process has the capability with the given number.
     pub(crate) fn has_capability(&self, bit: u32) -> Option<bool> {
         let set = self.field("/proc/self/status", "CapEff")?;
         let set = u64::from_str_radix(&set, 16).ok()?;
         Some(set & (1 << bit) != 0)
     }
 
-    /// The numbers of the interrupts that a device has, found at it or at one of those above it.
+    /// Returns the IRQ numbers of a device, or of its nearest ancestor that has any.
     pub(crate) fn interrupts_of(&self, device: &Path) -> Vec<u32> {
         let Ok(device) = device.canonicalize() else {
             return Vec::new();
@@ -80,12 +80,12 @@ impl System {
             .collect()
     }
 
-    /// The cores that have taken most of each of these interrupts. One that has hardly ever come, as
-    /// those of a device's configuration do, is of nobody.
+    /// Returns, for each of these IRQs, the CPU that has handled it most often. Rare IRQs, such as a device's
+    /// configuration interrupt, are ignored.
     pub(crate) fn cores_of(&self, interrupts: &[u32]) -> Option<BTreeSet<usize>> {
         let text = self.read("/proc/interrupts")?;
         let mut lines = text.lines();
-        // The head names the cores there are: `CPU0 CPU2`.
+        // The header line lists the CPUs: `CPU0 CPU2`.
         let cores: Vec<usize> = lines
             .next()?
             .split_whitespace()
@@ -108,7 +108,7 @@ impl System {
     }
 }
 
-/// A file's text, trimmed.
+/// Returns a file's trimmed contents.
 pub(crate) fn read(path: &Path) -> Option<String> {
     let text = std::fs::read_to_string(path).ok()?;
     Some(text.trim().to_owned())
@@ -125,13 +125,13 @@ fn names(dir: &Path) -> Vec<String> {
     names
 }
 
-/// The one in brackets of `always [madvise] never`.
+/// Returns the bracketed item of a list such as `always [madvise] never`.
 pub(crate) fn chosen(text: &str) -> Option<&str> {
     let (_, rest) = text.split_once('[')?;
     Some(rest.split_once(']')?.0)
 }
 
-/// Cores such as `0-3,8`.
+/// Parses a CPU list such as `0-3,8`.
 pub(crate) fn cores(text: &str) -> Option<BTreeSet<usize>> {
     let mut cores = BTreeSet::new();
     for part in text.split(',').filter(|part| !part.trim().is_empty()) {
@@ -143,13 +143,13 @@ pub(crate) fn cores(text: &str) -> Option<BTreeSet<usize>> {
     Some(cores)
 }
 
-/// `0,2,3`.
+/// Formats a CPU list as `0,2,3`.
 pub(crate) fn list<'a>(cores: impl IntoIterator<Item = &'a usize>) -> String {
     let words: Vec<String> = cores.into_iter().map(usize::to_string).collect();
     words.join(",")
 }
 
-/// In the largest unit that leaves a whole part.
+/// Formats a size in the largest unit in which it is at least 1.
 pub(crate) fn size(bytes: u64) -> String {
     match bytes {
         u64::MAX => "unlimited".to_owned(),

@@ -1,4 +1,4 @@
-//! On made-up machines.
+//! Tests of the `doctor` checks against fake /proc and /sys trees.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -6,8 +6,8 @@ use std::path::Path;
 
 use super::*;
 
-/// One on which nothing is to be said: two of four cores are the shards', one of the others takes the
-/// network's interrupts, one of theirs the disk's.
+/// A host on which every check passes. The shards use two of four CPUs; one of those handles the disk's interrupts, and
+/// a third CPU handles the network's.
 const GOOD: &[(&str, &str)] = &[
     ("proc/sys/kernel/osrelease", "6.8.0-41-generic\n"),
     (
@@ -154,7 +154,7 @@ impl Made {
         examine(&System::at(self.root.path()), &self.asked, &self.probes)
     }
 
-    /// What is not as it should be.
+    /// Returns the checks whose status is not ok.
     fn told(&self) -> Vec<(&'static str, Verdict)> {
         let findings = self.examined();
         let told = findings.iter().filter(|it| it.verdict != Verdict::Ok);
@@ -173,8 +173,8 @@ fn nothing_is_said_of_a_good_machine() {
         let of = findings.iter().find(|finding| finding.check == check);
         of.map_or("", |finding| finding.seen.as_str())
     };
-    assert_eq!(seen("disk interrupts"), "vda on cores 1; shards on 0,1");
-    assert_eq!(seen("network interrupts"), "eth0 on cores 2; shards on 0,1");
+    assert_eq!(seen("disk interrupts"), "vda on CPUs 1; shards on 0,1");
+    assert_eq!(seen("network interrupts"), "eth0 on CPUs 2; shards on 0,1");
     assert_eq!(
         seen("file system"),
         "ext4 on /dev/vda1, mounted at /data",
@@ -351,8 +351,8 @@ fn each_thing_that_is_otherwise_is_told_by_its_check_alone() {
 
 fn refused() -> Result<(), Refusal> {
     Err(Refusal {
-        why: "not for you".to_owned(),
-        remedy: "ask somebody else",
+        why: "io_uring is disabled".to_owned(),
+        remedy: "enable io_uring",
     })
 }
 
@@ -401,7 +401,7 @@ fn what_is_asked_for_is_held_against_what_there_is() {
     );
     assert_eq!(
         told(&|made| made.asked.cpus = vec![0, 1, 0]),
-        advice("cores")
+        advice("CPUs")
     );
     assert_eq!(
         told(&|made| made.asked.poll = Poll::Spin),
@@ -419,7 +419,7 @@ fn what_is_asked_for_is_held_against_what_there_is() {
             .count(),
         1
     );
-    // The root's own mount has `discard`, and no lazytime: both are said.
+    // The root mount has `discard` and lacks `lazytime`, so both are reported.
     assert_eq!(
         of_wal
             .iter()
@@ -469,9 +469,9 @@ fn advice_comes_with_a_command_and_a_reason() {
     let findings = made.examined();
     let text = report::text(&made.asked, &findings);
     for line in [
-        "1 shards on cores 1, data at /data/tailwater",
-        "advice       disk interrupts    vda on cores 0; shards on 1",
-        "               change           try --cpus 0 for the shard with the most writes",
+        "1 shards on CPUs 1, data at /data/tailwater",
+        "advice       disk interrupts    vda on CPUs 0; shards on 1",
+        "               fix              try --cpus 0 for the shard with the most writes",
         "18 ok, 2 advice, 0 problem, 0 not readable",
     ] {
         assert!(
@@ -483,12 +483,12 @@ fn advice_comes_with_a_command_and_a_reason() {
     let all = json.as_array().unwrap();
     assert_eq!(all.len(), findings.len());
     let of = |check: &str| all.iter().find(|one| one["check"] == check).unwrap();
-    assert_eq!(of("network interrupts")["verdict"], "advice");
+    assert_eq!(of("network interrupts")["status"], "advice");
     assert!(
-        of("network interrupts")["change"]
+        of("network interrupts")["fix"]
             .as_str()
             .unwrap()
             .contains("echo 0,2,3 > /proc/irq/")
     );
-    assert_eq!(of("kernel")["seen"], "6.8.0-41-generic");
+    assert_eq!(of("kernel")["observed"], "6.8.0-41-generic");
 }

@@ -1,40 +1,39 @@
-//! Addresses, as HOST:PORT: to listen on, and to tell to clients. A refusal says what to write instead.
+//! Parses HOST:PORT listen addresses and advertised addresses. Errors suggest the correct form.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 
-/// The longest name and the longest part of one that DNS has.
+/// DNS limits on the length of a name and of one label.
 const NAME_BYTES_MAX: usize = 253;
 const LABEL_BYTES_MAX: usize = 63;
 
-/// An address to listen on. A name is resolved; its first address counts.
+/// Parses a listen address. A host name is resolved and its first address is used.
 pub(crate) fn listened(text: &str) -> Result<SocketAddr, String> {
     let (host, port) = host_and_port(text)?;
     (host, port)
         .to_socket_addrs()
         .ok()
         .and_then(|mut addresses| addresses.next())
-        .ok_or_else(|| format!("host `{host}` is not found"))
+        .ok_or_else(|| format!("host `{host}` cannot be resolved"))
 }
 
-/// An address for clients to connect to: its host, an IPv6 address without its brackets, and its port.
-/// The host is not resolved: only clients may know it.
+/// Parses an advertised address into host (IPv6 without brackets) and port. The host is not resolved, because it may be
+/// resolvable only by clients.
 pub(crate) fn advertised(text: &str) -> Result<(String, u16), String> {
     let (host, port) = host_and_port(text)?;
     let address = host.parse::<IpAddr>().map(|address| address.to_canonical());
     let nobody = match address {
-        Ok(address) if address.is_unspecified() => "it means every address of this machine",
-        Ok(address) if address.is_multicast() => "it means a group of machines",
-        Ok(IpAddr::V4(address)) if address.is_broadcast() => "it means every machine",
-        _ if host.contains('%') => "its zone means something on this machine only",
+        Ok(address) if address.is_unspecified() => "which is a wildcard address",
+        Ok(address) if address.is_multicast() => "which is a multicast address",
+        Ok(IpAddr::V4(address)) if address.is_broadcast() => "which is the broadcast address",
+        _ if host.contains('%') => "whose zone ID is only valid on this host",
         _ => return Ok((host.to_owned(), port)),
     };
     Err(format!(
-        "no client can connect to {host}, {nobody}: give the name or the address that clients reach \
-         this machine by"
+        "no client can connect to {host}, {nobody}: use a host name or address that clients can reach"
     ))
 }
 
-/// Both parts, checked as far as can be without asking for the host.
+/// Splits and validates HOST:PORT without a DNS lookup.
 fn host_and_port(text: &str) -> Result<(&str, u16), String> {
     let text = text.trim();
     if let Some((_, address)) = text.split_once("://") {
@@ -54,7 +53,7 @@ fn host_and_port(text: &str) -> Result<(&str, u16), String> {
     Ok((checked_host(host)?, port))
 }
 
-/// The host without its brackets. Names may have the letters that Kafka takes, `_` among them.
+/// Validates a host and strips IPv6 brackets. Names may contain the characters that Kafka accepts, including `_`.
 fn checked_host(host: &str) -> Result<&str, String> {
     let bracketed = host
         .strip_prefix('[')
@@ -64,11 +63,11 @@ fn checked_host(host: &str) -> Result<&str, String> {
         let is_address = address_itself.parse::<Ipv6Addr>().is_ok() && !zone.is_empty();
         return is_address
             .then_some(address)
-            .ok_or_else(|| format!("`{address}` is no IPv6 address"));
+            .ok_or_else(|| format!("`{address}` is not a valid IPv6 address"));
     }
     if host.is_empty() {
         return Err(
-            "expected a host before the port: 0.0.0.0 for every address of this machine".into(),
+            "expected a host before the port; use 0.0.0.0 for all interfaces".into(),
         );
     }
     if host.contains(':') {
@@ -77,18 +76,18 @@ fn checked_host(host: &str) -> Result<&str, String> {
     let is_letter = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
     if let Some(letter) = host.chars().find(|letter| !is_letter(*letter)) {
         return Err(format!(
-            "a host's name has letters, digits, `-`, `_` and `.`, and `{host}` has `{letter}`"
+            "`{host}` contains `{letter}`, but a host name may contain only letters, digits, `-`, `_` and `.`"
         ));
     }
     let labels = || host.strip_suffix('.').unwrap_or(host).split('.');
     let fits = |label: &str| (1..=LABEL_BYTES_MAX).contains(&label.len());
     if host.len() > NAME_BYTES_MAX || !labels().all(fits) {
-        return Err(format!("`{host}` is no host's name"));
+        return Err(format!("`{host}` is not a valid host name"));
     }
-    // No name ends in a number, so this can only be an address.
+    // A host name cannot end in a numeric label, so this must be an IP address.
     let is_number = |label: &str| label.bytes().all(|byte| byte.is_ascii_digit());
     if labels().next_back().is_some_and(is_number) && host.parse::<IpAddr>().is_err() {
-        return Err(format!("`{host}` is no IPv4 address"));
+        return Err(format!("`{host}` is not a valid IPv4 address"));
     }
     Ok(host)
 }
@@ -123,19 +122,19 @@ mod tests {
             ("PLAINTEXT://h:9092", "without a protocol, such as `h:9092`"),
             ("0.0.0.0:9092", "no client can connect to 0.0.0.0"),
             ("[::]:9092", "no client can connect to ::,"),
-            ("[::ffff:0.0.0.0]:9092", "every address of this machine"),
-            ("224.0.0.1:9092", "a group of machines"),
-            ("255.255.255.255:9092", "every machine"),
-            ("[fe80::1%eth0]:9092", "this machine only"),
-            ("broker one:9092", "`broker one` has ` `"),
-            ("brök:9092", "has `ö`"),
-            ("a,b:9092", "has `,`"),
+            ("[::ffff:0.0.0.0]:9092", "wildcard"),
+            ("224.0.0.1:9092", "multicast"),
+            ("255.255.255.255:9092", "broadcast"),
+            ("[fe80::1%eth0]:9092", "zone ID"),
+            ("broker one:9092", "`broker one` contains ` `"),
+            ("brök:9092", "contains `ö`"),
+            ("a,b:9092", "contains `,`"),
             ("::1", "`[::1]:9092`"),
             ("::1:9092", "`[::1]:9092`"),
             ("::g:9092", "`[::1]:9092`"),
             ("[::1]", "`[::1]:9092`"),
-            ("[here]:9092", "`here` is no IPv6 address"),
-            ("[fe80::1%]:9092", "no IPv6 address"),
+            ("[here]:9092", "`here` is not a valid IPv6 address"),
+            ("[fe80::1%]:9092", "not a valid IPv6 address"),
             ("here", "`here:9092`"),
             (":9092", "expected a host"),
             ("", "HOST:PORT"),
@@ -143,9 +142,9 @@ mod tests {
             ("here:65536", "from 0 to 65535"),
             ("here:-1", "from 0 to 65535"),
             ("here:kafka", "not `kafka`"),
-            ("256.0.0.1:9092", "no IPv4 address"),
-            ("10.0.0:9092", "no IPv4 address"),
-            ("a..b:9092", "no host's name"),
+            ("256.0.0.1:9092", "not a valid IPv4 address"),
+            ("10.0.0:9092", "not a valid IPv4 address"),
+            ("a..b:9092", "not a valid host name"),
         ] {
             let said = advertised(text).unwrap_err();
             assert!(said.contains(says), "{text}: {said}");
@@ -163,7 +162,7 @@ mod tests {
     #[test]
     fn a_host_that_nobody_knows_is_not_found() {
         let said = listened("nowhere.invalid:9092").unwrap_err();
-        assert_eq!(said, "host `nowhere.invalid` is not found");
+        assert_eq!(said, "host `nowhere.invalid` cannot be resolved");
         assert!(listened("nowhere").unwrap_err().contains("`nowhere:9092`"));
     }
 }

@@ -1,18 +1,17 @@
-//! The commented file that `tailwater config --example` prints: made from the tables, so that it
-//! cannot fall behind them.
+//! The output of `tailwater config --example`, generated from the key tables so that it stays up to date.
 
 use std::fmt::Write as _;
 
 use super::KEYS;
 
-/// The whole file: every key, commented out, at its default.
+/// Returns a configuration file with every key commented out and set to its default.
 pub(crate) fn example<'a>(
     broker: impl Iterator<Item = (&'a str, Option<&'a str>, &'a str)>,
 ) -> String {
     let mut text = String::from(
         "# Tailwater's configuration. Every key is also a flag (--data-dir) or, for Kafka's names,\n\
          # --set NAME=VALUE, and an environment variable (TAILWATER_DATA_DIR, TAILWATER_NUM_PARTITIONS).\n\
-         # Flags win over the environment, the environment over this file.\n\n",
+         # Flags override environment variables, which override this file.\n\n",
     );
     for key in KEYS {
         let value = key.default.unwrap_or("");
@@ -53,7 +52,7 @@ fn entry(text: &mut String, doc: &str, name: &str, value: &str, set: bool, shape
     let _ = writeln!(text, "#{name} = {shown}\n");
 }
 
-/// Kafka's texts are long and hold HTML: their first sentence, bare.
+/// Returns the first sentence of a key's description, without HTML tags.
 fn first_sentence(doc: &str) -> String {
     let end = doc.find(". ").map_or(doc.len(), |at| at + 1);
     let mut bare = String::new();

@@ -1,6 +1,5 @@
-//! Reading the configuration file: TOML, or a Java properties file by its name. Kafka's names have dots in
-//! them, which TOML reads as tables: they are joined again, so `num.partitions = 3` means what it means in
-//! Kafka's own file.
+//! Reads the configuration file as TOML or, depending on its extension, as Java properties. TOML parses Kafka's dotted
+//! names as nested tables; they are flattened again, so `num.partitions = 3` means the same as in Kafka.
 
 use std::path::Path;
 

@@ -1,13 +1,13 @@
-//! The variables that Kubernetes sets in every container for each service of its namespace. Those of a
-//! service called `tailwater`, or `tailwater-` and something, begin as ours do.
+//! Recognizes the environment variables that Kubernetes injects for each service in the namespace. For a service named
+//! `tailwater` or `tailwater-*`, they have the same prefix as Tailwater's own variables.
 
-/// Whether Kubernetes sets such a variable; `rest` is its name behind `TAILWATER_`. The value counts too,
-/// so that `TAILWATER_PORT=9092` is still found to be no key of ours.
+/// Returns whether Kubernetes injected this variable. `rest` is its name after `TAILWATER_`. The value is checked too,
+/// so that `TAILWATER_PORT=9092` is still reported as an unknown key.
 pub(crate) fn set_by_kubernetes(rest: &str, value: &str) -> bool {
     let words: Vec<&str> = rest.split('_').collect();
     (0..words.len()).any(|at| match words.get(at..).unwrap_or_default() {
         ["SERVICE", "HOST"] => value.parse::<std::net::IpAddr>().is_ok(),
-        // Also SERVICE_PORT_<NAME>, for a port that has a name.
+        // Also matches `SERVICE_PORT_<NAME>`, for named ports.
         ["SERVICE", "PORT", ..] => value.parse::<u16>().is_ok(),
         ["PORT"] => is_address_of_a_service(value),
         ["PORT", port, protocol] => is_port(port, protocol) && is_address_of_a_service(value),

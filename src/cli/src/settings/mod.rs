@@ -1,8 +1,7 @@
-//! The configuration: one table of keys, read from a file, the environment and the flags, in
-//! that order, the later one winning.
+//! Loads settings from the configuration file, the environment and flags, in increasing order of precedence.
 //!
-//! Owns the names, where each value came from, and every sentence said about a bad one. It
-//! knows nothing of what the values do: `boot` turns them into the server's typed configuration.
+//! This module tracks key names and the source of each value, and formats configuration errors. It does not interpret
+//! the values: `boot` converts them to the server's typed configuration.
 
 mod address;
 mod example;
@@ -25,21 +24,21 @@ pub(crate) use example::example;
 pub(crate) use keys::{KEYS, Key, SWITCH};
 pub(crate) use kubernetes::set_by_kubernetes;
 
-/// Where a value came from, for the sentence that refuses it.
+/// The origin of a value, shown in error messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Source {
-    /// A line of the configuration file.
+    /// The configuration file.
     File(PathBuf),
     /// An environment variable.
     Environment(String),
     /// A flag, or `--set`.
     Flag(String),
-    /// The table's own default.
+    /// The key's default.
     Default,
 }
 
 impl Source {
-    /// Who is heard before whom.
+    /// Returns the precedence of this source; higher overrides lower.
     fn rank(&self) -> u8 {
         match self {
             Self::Default => 0,
@@ -56,24 +55,23 @@ impl fmt::Display for Source {
             Self::File(path) => write!(f, "{}", path.display()),
             Self::Environment(name) => write!(f, "environment variable {name}"),
             Self::Flag(name) => write!(f, "{name}"),
-            Self::Default => write!(f, "its default"),
+            Self::Default => write!(f, "the default configuration"),
         }
     }
 }
 
-/// Why a configuration is refused. Each prints as one sentence.
+/// A configuration error. Each is displayed as one line.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SettingsError {
     #[error("cannot read the configuration file {path}: {error}")]
     Unreadable { path: String, error: std::io::Error },
     #[error(
-        "the configuration file {path} is not valid TOML: {error} (one in the format of Kafka's has a name \
-         that ends in .properties)"
+        "the configuration file {path} is not valid TOML: {error} (the name of a Kafka properties file must end in .properties)"
     )]
     NotToml { path: String, error: String },
-    #[error("the configuration file {path} is no Java properties file: {error}")]
+    #[error("the configuration file {path} is not a valid Java properties file: {error}")]
     NotProperties { path: String, error: String },
-    #[error("`{name}` in {source_of_it} is a key that Kafka 4 does not have any more: remove it")]
+    #[error("`{name}` in {source_of_it} is not supported since Kafka 4: remove it")]
     OfOldKafka { name: String, source_of_it: Source },
     #[error(
         "line {line} of {path} sets no known key, and is not shown because it may be part of a secret: if it \
@@ -96,7 +94,7 @@ pub(crate) enum SettingsError {
     #[error("`{name}` is not set: {reason}")]
     Missing { name: String, reason: String },
     /// The argument is not quoted, because it may contain a secret.
-    #[error("--set takes KEY=VALUE, but number {position} of them is not of that form")]
+    #[error("--set argument number {position} is not of the form KEY=VALUE")]
     NotAPair { position: usize },
 }
 
@@ -105,18 +103,18 @@ fn did_you_mean(name: &Option<String>) -> String {
         .map_or(String::new(), |n| format!("; did you mean `{n}`?"))
 }
 
-/// What the command line said, before it is merged.
+/// The settings given on the command line, before merging with other sources.
 #[derive(Debug, Default)]
 pub(crate) struct CommandLine {
     /// `--config FILE`.
     pub(crate) file: Option<PathBuf>,
-    /// The table's flags that were given.
+    /// The values of the flags that correspond to configuration keys.
     pub(crate) flags: Vec<(&'static str, String)>,
     /// `--set KEY=VALUE`, in order.
     pub(crate) pairs: Vec<String>,
 }
 
-/// Every value with its source. A key that nobody set is absent unless the table has a default.
+/// The merged values with their sources. A key that is unset and has no default is absent.
 pub(crate) struct Settings {
     values: BTreeMap<String, (String, Source)>,
     warnings: RefCell<BTreeSet<Warning>>,
@@ -133,28 +131,27 @@ impl fmt::Debug for Settings {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Warning {
     pub(crate) key: String,
-    /// What applies instead, or what to change. Never contains a secret.
+    /// The value that applies instead, or the suggested fix. Never contains a secret.
     pub(crate) reason: String,
 }
 
-/// Says whether a name is one of Kafka's broker keys and lists them, so that this module need
-/// not know them.
+/// Lookup of Kafka's broker keys, which keeps this module independent of them.
 pub(crate) trait BrokerKeys {
-    /// Whether there is one of that name; some are made of names that their users chose.
+    /// Returns whether `name` is a broker key. Some keys contain user-chosen parts, such as a listener name.
     fn has(&self, name: &str) -> bool;
 
-    /// Whether there was one of that name in Kafka before 4.0.
+    /// Returns whether `name` is a broker key that Kafka 4.0 removed.
     fn had(&self, name: &str) -> bool;
 
-    /// All names, for the nearest match.
+    /// Returns all key names, for spelling suggestions.
     fn names(&self) -> Vec<&str>;
 }
 
 impl Settings {
-    /// Reads file, environment and flags.
+    /// Loads and merges the file, the environment and the flags.
     ///
     /// # Errors
-    /// The first unreadable file, unknown key or malformed `--set`.
+    /// The file is unreadable, a key is unknown or a `--set` is malformed.
     pub(crate) fn load(
         command_line: &CommandLine,
         environment: impl Iterator<Item = (OsString, OsString)>,
@@ -178,7 +175,7 @@ impl Settings {
             settings.put(name, value.clone(), Source::Flag(format!("--{name}")));
         }
         for (position, pair) in (1..).zip(&command_line.pairs) {
-            // In `KEY:SECRET==` the text before the equals sign is no key either.
+            // In `KEY:SECRET==`, the text before the equals sign contains the secret and must not be echoed as a key.
             let pair = pair
                 .split_once('=')
                 .filter(|(name, _)| !name.contains([':', ' ']));
@@ -202,7 +199,7 @@ impl Settings {
         source: Source,
         known: &Known<'_>,
     ) -> Result<(), SettingsError> {
-        // A broker with this key is meant to join another cluster.
+        // `zookeeper.connect` is an error, because such a broker is meant to join an existing cluster.
         if known.broker_keys.had(name) && name != "zookeeper.connect" {
             self.warn(name, "ignored: Kafka 4 no longer has this key");
             return Ok(());
@@ -231,7 +228,7 @@ impl Settings {
         }
     }
 
-    /// Sets a key, whoever has set it before.
+    /// Sets a key, overriding any previous value.
     pub(crate) fn put(&mut self, name: &str, value: String, source: Source) {
         self.values.insert(name.to_owned(), (value, source));
     }
@@ -255,8 +252,8 @@ impl Settings {
             let Some(rest) = variable.strip_prefix("TAILWATER_") else {
                 continue;
             };
-            // The log filter is read where logging starts, and the others by the commands that ask a broker.
-            if matches!(rest, "LOG" | "BOOTSTRAP" | "OPERATORS" | "OPERATORS_TOKEN") {
+            // These variables are not broker settings: they configure logging and the client commands.
+            if matches!(rest, "LOG" | "BOOTSTRAP" | "ADMIN_URL" | "ADMIN_API_TOKEN") {
                 continue;
             }
             let source = Source::Environment(variable.to_string());
@@ -273,13 +270,13 @@ impl Settings {
         Ok(())
     }
 
-    /// The text of a key, if anyone set it.
+    /// Returns a key's value, if it is set.
     #[cfg(test)]
     fn text(&self, name: &str) -> Option<&str> {
         self.values.get(name).map(|(value, _)| value.as_str())
     }
 
-    /// The pairs that are not of this table: Kafka's broker keys, each with its source.
+    /// Returns the Kafka broker keys that are set, with their values and sources.
     pub(crate) fn broker_pairs(&self) -> impl Iterator<Item = (&str, &str, &Source)> {
         self.values
             .iter()
@@ -287,10 +284,10 @@ impl Settings {
             .map(|(name, (value, source))| (name.as_str(), value.as_str(), source))
     }
 
-    /// Reads a key with `parse`; `None` if nobody set it.
+    /// Parses a key's value with `parse`. Returns `None` if the key is not set.
     ///
     /// # Errors
-    /// `parse`'s sentence, with the key, its value and where it came from.
+    /// The message from `parse`, with the key, its value and its source.
     pub(crate) fn parse<T>(
         &self,
         name: &str,
@@ -305,17 +302,17 @@ impl Settings {
             .map_err(|reason| Self::bad(name, value, source, reason))
     }
 
-    /// A key's value and where it came from, if anyone set it.
+    /// Returns a key's value and source, if it is set.
     pub(crate) fn value(&self, name: &str) -> Option<(&str, &Source)> {
         let (value, source) = self.values.get(name)?;
         Some((value, source))
     }
 
-    /// Lets Kafka's key say what `own` says here, unless somebody who is heard before it has said that.
-    /// The value is judged even so. Says whether it was taken over.
+    /// Moves the value of the Kafka key `kafkas` to Tailwater's key `own`, unless `own` was set by a source with higher
+    /// precedence. The value is validated either way. Returns whether it was moved.
     ///
     /// # Errors
-    /// `convert`'s sentence; or when both were set in the same place, and nobody knows which is meant.
+    /// `convert` fails, or both keys are set by sources of equal precedence.
     pub(crate) fn take_over(
         &mut self,
         kafkas: &str,
@@ -330,7 +327,7 @@ impl Settings {
         match before.map_or(0, Source::rank) {
             rank if rank > source.rank() => Ok(false),
             rank if rank == source.rank() => {
-                let why = format!("`{own}` is set there, too, and says the same thing: keep one");
+                let why = format!("conflicts with `{own}` from the same source: set only one of them");
                 Err(Self::bad(kafkas, &value, &source, why))
             }
             _ => {
@@ -340,12 +337,12 @@ impl Settings {
         }
     }
 
-    /// Forgets a key.
+    /// Removes a key.
     pub(crate) fn remove(&mut self, name: &str) {
         self.values.remove(name);
     }
 
-    /// The sentence for a key that cannot be done without.
+    /// Returns the error for a required key that is not set.
     pub(crate) fn missing(name: &str, reason: String) -> SettingsError {
         let name = name.to_owned();
         SettingsError::Missing { name, reason }
@@ -370,7 +367,7 @@ impl Settings {
 pub(crate) use address::{advertised, listened};
 pub(crate) use parse::{cpu_list, duration, number, size, words};
 
-/// All names that may be set, and their environment spelling.
+/// The set of valid key names, and their spelling as environment variables.
 struct Known<'a> {
     names: Vec<String>,
     broker_keys: &'a dyn BrokerKeys,
@@ -424,7 +421,7 @@ impl<'a> Known<'a> {
     }
 
     fn nearest(&self, name: &str) -> Option<String> {
-        // Of two that are as near, the first: our own.
+        // On a tie, prefer the earlier name, so that Tailwater's keys come before Kafka's.
         let names = self.names.iter().rev();
         names
             .map(|known| (strsim::jaro_winkler(known, name), known))

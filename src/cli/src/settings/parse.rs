@@ -1,9 +1,9 @@
-//! From text to values, each with the sentence that says what was expected.
+//! Parsers for setting values. Each error message says what was expected.
 
 use std::str::FromStr;
 use std::time::Duration;
 
-/// A whole number within `least..=most`.
+/// Parses an integer in `least..=most`.
 pub(crate) fn number<T>(text: &str, least: T, most: T) -> Result<T, String>
 where
     T: FromStr + PartialOrd + std::fmt::Display,
@@ -17,7 +17,7 @@ where
     }
 }
 
-/// A size in bytes: `4096`, `64KiB`, `1GB`.
+/// Parses a size in bytes: `4096`, `64KiB`, `1GB`.
 pub(crate) fn size(text: &str) -> Result<u64, String> {
     text.trim()
         .parse::<bytesize::ByteSize>()
@@ -25,10 +25,10 @@ pub(crate) fn size(text: &str) -> Result<u64, String> {
         .map_err(|_| "expected a size such as 268435456, 256MiB or 1GiB".to_owned())
 }
 
-/// A time within `least..=most`: `500us`, `5ms`, `1s`.
+/// Parses a duration in `least..=most`: `500us`, `5ms`, `1s`.
 pub(crate) fn duration(text: &str, least: Duration, most: Duration) -> Result<Duration, String> {
     let expected =
-        || format!("expected a time such as 500us, 5ms or 1s, from {least:?} to {most:?}");
+        || format!("expected a duration such as 500us, 5ms or 1s, from {least:?} to {most:?}");
     let text = text.trim();
     let digits = text.bytes().take_while(u8::is_ascii_digit).count();
     let (number, unit) = text.split_at(digits);
@@ -47,10 +47,10 @@ pub(crate) fn duration(text: &str, least: Duration, most: Duration) -> Result<Du
     }
 }
 
-/// Cores such as `0,2-3`, in the order given, none twice.
+/// Parses a CPU list such as `0,2-3`, keeping its order. Duplicates are rejected.
 pub(crate) fn cpu_list(text: &str) -> Result<Vec<usize>, String> {
     const CPUS_MAX: usize = 4096;
-    let expected = || "expected cores such as 0,2-3, each at most once".to_owned();
+    let expected = || "expected a CPU list such as 0,2-3, each at most once".to_owned();
     let mut cpus = Vec::new();
     for part in text.split(',') {
         let (first, last) = part
@@ -72,7 +72,7 @@ pub(crate) fn cpu_list(text: &str) -> Result<Vec<usize>, String> {
     Ok(cpus)
 }
 
-/// One of a few words.
+/// Parses one of the keywords in `choices`.
 pub(crate) fn words<T: Copy>(text: &str, choices: &[(&str, T)]) -> Result<T, String> {
     choices
         .iter()
@@ -80,6 +80,6 @@ pub(crate) fn words<T: Copy>(text: &str, choices: &[(&str, T)]) -> Result<T, Str
         .map(|(_, value)| *value)
         .ok_or_else(|| {
             let all: Vec<&str> = choices.iter().map(|(word, _)| *word).collect();
-            format!("expected {}", all.join(", "))
+            format!("expected one of: {}", all.join(", "))
         })
 }

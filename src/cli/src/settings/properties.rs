@@ -82,7 +82,7 @@ fn logical_lines(text: &str) -> Vec<(usize, String)> {
     lines
 }
 
-/// The key ends at the first `=`, `:` or blank that has no backslash before it.
+/// Splits a line into key and value. The key ends at the first unescaped `=`, `:` or whitespace.
 fn pair(line: &str) -> Option<(String, String)> {
     let mut escaped = false;
     let end = line.find(|letter: char| {
@@ -117,11 +117,11 @@ fn unescape(text: &str) -> Option<String> {
         };
         units.extend_from_slice(letter.encode_utf16(&mut [0; 2]));
     }
-    // A letter beyond the first 65,536 is written as two units.
+    // Characters outside the Basic Multilingual Plane are escaped as surrogate pairs.
     Some(String::from_utf16_lossy(&units))
 }
 
-/// The four digits behind `\u`.
+/// Parses the four hexadecimal digits after `\u`.
 fn unit(letters: &mut Peekable<Chars<'_>>) -> Option<u16> {
     let digits: String = (0..4)
         .map_while(|_| letters.next_if(char::is_ascii_hexdigit))

@@ -31,7 +31,7 @@ pub(crate) struct Providers(BTreeMap<String, Provider>);
 pub(crate) struct InvalidProvider {
     /// The key at fault.
     pub(crate) key: String,
-    /// What is wrong with it.
+    /// The reason why the declaration is invalid.
     pub(crate) reason: String,
 }
 

@@ -5,7 +5,7 @@ use tailwater_broker::BrokerSettings;
 use super::providers::{PROVIDERS_KEY, Providers, has_placeholder};
 use super::{KEYS, Settings, SettingsError, Source};
 
-/// What a message shows in place of a secret.
+/// The text that replaces a secret in messages.
 pub(super) const HIDDEN: &str = "[hidden]";
 
 /// Keys whose values are typed as passwords but are public.

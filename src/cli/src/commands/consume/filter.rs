@@ -1,4 +1,4 @@
-//! Which records are printed: by their bytes, by an expression of jq, or one in so many.
+//! Record filters for `consume`: regular expressions, jq expressions and sampling.
 
 use clap::Args;
 use jaq_core::load::{Arena, File, Loader};
@@ -9,38 +9,38 @@ use tailwater_client::Record;
 
 use crate::commands::{Usage, json};
 
-/// As they are written.
+/// The filter options of `consume`.
 #[derive(Debug, Args)]
 pub(super) struct Filters {
-    /// Only records whose value matches this regular expression
+    /// Only print records whose value matches this regular expression
     #[arg(long, value_name = "REGEX")]
     grep: Option<String>,
-    /// Only records whose key matches this regular expression
+    /// Only print records whose key matches this regular expression
     #[arg(long, value_name = "REGEX")]
     grep_key: Option<String>,
-    /// Letters match in either case
+    /// Match case-insensitively
     #[arg(short, long)]
     ignore_case: bool,
-    /// Only records that do not match
+    /// Only print records that do not match
     #[arg(short = 'v', long)]
     invert: bool,
-    /// Print what this expression of jq makes of a record; a key or value that is JSON can be looked into
+    /// Print the result of this jq expression for each record. JSON keys and values are parsed
     #[arg(long, value_name = "EXPR", conflicts_with_all = ["format", "template"])]
     jq: Option<String>,
-    /// Only so many of a hundred records, the same ones each time
+    /// Only print this percentage of records. The sample is deterministic
     #[arg(long, value_name = "PERCENT%")]
     sample: Option<String>,
 }
 
 type Program = jaq_core::Filter<data::JustLut<Val>>;
 
-/// As they are applied.
+/// The compiled filters.
 pub(super) struct Filter {
     value: Option<Regex>,
     key: Option<Regex>,
     inverts: bool,
     jq: Option<Program>,
-    /// Of 2^32.
+    /// The sampled fraction, scaled to 2^32.
     sample: Option<u64>,
 }
 
@@ -67,12 +67,12 @@ fn share(text: &str) -> Result<u64, Usage> {
     let percent = text.trim_end_matches('%').parse::<f64>().ok();
     let percent = percent.filter(|percent| (0.0..=100.0).contains(percent));
     let percent =
-        percent.ok_or_else(|| Usage(format!("`{text}` is no part of a hundred: write 1%")))?;
+        percent.ok_or_else(|| Usage(format!("invalid percentage `{text}`: expected 0% to 100%")))?;
     Ok((percent / 100.0 * 2_f64.powi(32)) as u64)
 }
 
 fn program(code: &str) -> Result<Program, Usage> {
-    let wrong = || Usage(format!("`{code}` is no expression of jq"));
+    let wrong = || Usage(format!("invalid jq expression `{code}`"));
     let defs = jaq_core::defs()
         .chain(jaq_std::defs())
         .chain(jaq_json::defs());
@@ -87,10 +87,11 @@ fn program(code: &str) -> Result<Program, Usage> {
 }
 
 impl Filter {
-    /// Nothing if the record is not to be printed; with lines of its own if an expression made some of it.
+    /// Applies the filters. Returns `None` to skip the record, `Some(None)` to print it normally, or the output of the
+    /// jq expression.
     #[expect(
         clippy::option_option,
-        reason = "whether it passes, and whether it is printed in another way"
+        reason = "the outer option is the filter result, the inner one the jq output"
     )]
     pub(super) fn pass(
         &self,
@@ -124,7 +125,7 @@ impl Filter {
     }
 }
 
-/// Below 2^32, evenly spread, and the same for a record each time (splitmix64).
+/// Hashes a record's position to a uniformly distributed number below 2^32 (splitmix64).
 fn number(partition: i32, offset: i64) -> u64 {
     let mut mixed = (offset as u64).wrapping_add((partition as u64) << 40);
     mixed = mixed.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -133,7 +134,7 @@ fn number(partition: i32, offset: i64) -> u64 {
     (mixed ^ (mixed >> 31)) >> 32
 }
 
-/// A line for each value that the expression gives.
+/// Evaluates the jq expression and returns one line per result.
 fn evaluated(
     program: &Program,
     topic: &str,

@@ -1,4 +1,4 @@
-//! `-f`, as kcat has it.
+//! The kcat-compatible format strings of `consume -f`.
 
 use std::io::{self, Write};
 
@@ -9,7 +9,7 @@ use crate::commands::Usage;
 use crate::commands::escapes::unescaped;
 use crate::commands::terminal::TerminalSafe;
 
-/// One part of a format.
+/// A literal or placeholder in a format string.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Part {
     Literal(Vec<u8>),
@@ -24,7 +24,7 @@ enum Part {
     Timestamp,
 }
 
-/// A format that was read.
+/// A parsed format string.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Template(Vec<Part>);
 
@@ -49,7 +49,7 @@ impl Template {
                 other => {
                     let shown = other.map_or(String::new(), String::from);
                     return Err(Usage(format!(
-                        "`%{shown}` stands for nothing: %s %k %o %p %t %T %h %S %K %%"
+                        "unknown placeholder `%{shown}`: expected %s, %k, %o, %p, %t, %T, %h, %S, %K or %%"
                     )));
                 }
             });

@@ -1,4 +1,4 @@
-//! `consume`: records of a topic, up to what is there when it begins, or following what comes.
+//! `consume`: prints a topic's records up to the end offsets at the time it starts, or follows new records.
 
 mod filter;
 mod format;
@@ -23,76 +23,77 @@ use crate::escape::notice;
 use filter::{Filter, Filters};
 use format::Template;
 
-/// How records are printed.
+/// The output format of `consume`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Format {
-    /// Values, one a line
+    /// One value per line
     #[value(alias = "table")]
     Text,
-    /// One array of objects
+    /// One JSON array of records
     Json,
-    /// An object a line, which `produce --input jsonl` takes back as it was
+    /// One JSON record per line, which `produce --input jsonl` reads back losslessly
     Jsonl,
-    /// The names and meanings of the fields
+    /// Describe the JSON fields
     Help,
 }
 
 const FIELDS: [Column; 7] = [
-    Column("topic", "its name"),
-    Column("partition", "its index"),
-    Column("offset", "the record's place in the partition"),
-    Column("timestamp", "Unix time in ms"),
-    Column("key", "text, {\"base64\": ...} for other bytes, or null"),
-    Column("value", "the same"),
-    Column("headers", "objects, each with a key and a value"),
+    Column("topic", "topic name"),
+    Column("partition", "partition number"),
+    Column("offset", "record offset"),
+    Column("timestamp", "Unix time in milliseconds"),
+    Column("key", "a string, {\"base64\": ...} if not UTF-8, or null"),
+    Column("value", "a string, {\"base64\": ...} if not UTF-8, or null"),
+    Column("headers", "array of objects with a key and a value"),
 ];
 
-/// What a member has printed is committed so often, and when it ends.
+/// Interval at which a group member commits the offsets of printed records. It also commits on exit.
 const COMMIT_EVERY: Duration = Duration::from_secs(1);
 
-/// See the module.
+/// Arguments of `consume`.
 #[derive(Debug, Args)]
 pub(crate) struct Consume {
-    /// The topic
+    /// Topic name
     #[arg(add = completions::topics())]
     topic: String,
-    /// From where, or from where to where: start, end, -5, +5, 100:200, @-1m:end, @2026-01-15T14:30
+    /// Start offset or range: start, end, -5 (last five), +5 (skip five), 100:200, @-1m:end, @2026-01-15T14:30
     #[arg(short, long, value_name = "OFFSETS", allow_hyphen_values = true)]
     offsets: Option<String>,
-    /// The same as -o @-TIME: records of the last 5m, 1h30m, 2 days
+    /// Read records from this recent period, such as 5m, 1h30m or "2 days". Same as -o @-TIME
     #[arg(long, value_name = "TIME", conflicts_with = "offsets")]
     last: Option<String>,
-    /// The same as -o @TIME: yesterday, 2026-01-15T14:30
+    /// Start at this time, such as yesterday or 2026-01-15T14:30. Same as -o @TIME
     #[arg(long, value_name = "TIME", conflicts_with_all = ["offsets", "last"])]
     at: Option<String>,
-    /// The last so many records of the whole topic, in the order of their times
+    /// Print the last N records across all partitions, in timestamp order
     #[arg(long, value_name = "N", conflicts_with_all = ["offsets", "last", "at", "group"])]
     tail: Option<usize>,
-    /// Only these partitions
+    /// Only read these partitions
     #[arg(short, long, value_name = "N,...", value_delimiter = ',')]
     partition: Vec<i32>,
-    /// End after so many records
+    /// Exit after N records
     #[arg(short = 'n', long, value_name = "N")]
     count: Option<u64>,
-    /// Wait for more at the end
+    /// Keep waiting for new records
     #[arg(long)]
     follow: bool,
-    /// Read as a member of this group, and commit what was printed
+    /// Join this consumer group and commit the offsets of printed records
     #[arg(short = 'G', long, value_name = "GROUP", add = completions::groups(), conflicts_with = "partition")]
     group: Option<String>,
     #[command(flatten)]
     filters: Filters,
-    /// How records are printed
+    /// Output format
     #[arg(long, value_enum, default_value = "text")]
     format: Format,
-    /// As kcat: %s value, %k key, %o offset, %p partition, %t topic, %T time, %h headers, %S and %K lengths
+    /// kcat format string: %s value, %k key, %o offset, %p partition, %t topic, %T timestamp, %h headers, %S value
+    /// length, %K key length
     #[arg(short = 'f', value_name = "FORMAT", conflicts_with = "format")]
     template: Option<String>,
     #[command(flatten)]
     target: Target,
 }
 
-/// Prints what passes the filters.
+/// Filters and prints records.
 struct Printer {
     out: TerminalSafe<BufWriter<std::io::Stdout>>,
     filter: Filter,
@@ -100,12 +101,12 @@ struct Printer {
     format: Format,
     left: Option<u64>,
     printed: u64,
-    /// Records that the expression could do nothing with.
+    /// Number of records on which the jq expression failed.
     odd: u64,
 }
 
 impl Printer {
-    /// `false` once it has printed as many as it was to.
+    /// Prints a record if it passes the filters. Returns `false` once the `--count` limit is reached.
     fn print(&mut self, topic: &str, partition: i32, record: &Record) -> anyhow::Result<bool> {
         if self.left == Some(0) {
             return Ok(false);
@@ -113,7 +114,7 @@ impl Printer {
         let found = match self.filter.pass(topic, partition, record) {
             Ok(Some(found)) => found,
             Ok(None) => return Ok(true),
-            // One odd record does not hide those behind it.
+            // Keep going, so that one bad record does not hide the rest.
             Err(error) => {
                 notice!("{topic}-{partition} at offset {}: {error}", record.offset);
                 self.odd += 1;
@@ -139,7 +140,8 @@ impl Printer {
         Ok(self.left != Some(0))
     }
 
-    /// All of one answer, up to that offset; the offset after the last one if that was the last of all.
+    /// Prints the fetched records below offset `below`. If the `--count` limit is reached, returns the offset after the
+    /// last record printed.
     fn print_all(&mut self, fetched: &Fetched, below: i64) -> anyhow::Result<Option<i64>> {
         let records = fetched.records.iter();
         for record in records.take_while(|record| record.offset < below) {
@@ -158,7 +160,7 @@ impl Consume {
             return Ok(std::io::stdout().write_all(lines.concat().as_bytes())?);
         }
         if self.format == Format::Json && self.follow {
-            return Err(Usage("an array has an end: --format jsonl goes on".to_owned()).into());
+            return Err(Usage("--format json cannot be used with --follow: use --format jsonl".to_owned()).into());
         }
         let mut printer = Printer {
             out: TerminalSafe::stdout(BufWriter::with_capacity(64 << 10, std::io::stdout())),
@@ -171,7 +173,7 @@ impl Consume {
         };
         let range = self.range()?;
         if self.follow && range.to.is_some() {
-            return Err(Usage("a range has an end, behind which --follow waits".to_owned()).into());
+            return Err(Usage("--follow cannot be used with an end offset".to_owned()).into());
         }
         match (&self.group, self.tail) {
             _ if self.count == Some(0) => {}
@@ -191,13 +193,13 @@ impl Consume {
         let is_end = printer.left != Some(0) && !self.follow;
         if is_end {
             notice!(
-                "{} records, up to what was there; --follow waits for more",
+                "reached the end after {} records; use --follow to wait for more",
                 printer.printed
             );
         }
         match printer.odd {
             0 => Ok(()),
-            odd => anyhow::bail!("{odd} records did not fit the expression"),
+            odd => anyhow::bail!("the jq expression failed on {odd} records"),
         }
     }
 
@@ -210,13 +212,13 @@ impl Consume {
         if let Some(last) = &self.last {
             let ms = times::past(last, &now);
             return Ok(at(ms.ok_or_else(|| {
-                Usage(format!("`{last}` is no time: write 5m or 2 days"))
+                Usage(format!("invalid duration `{last}`: expected a value such as 5m or 2 days"))
             })?));
         }
         if let Some(moment) = &self.at {
             return Ok(at(times::moment(moment, &now)?));
         }
-        // Who follows wants what comes, who does not what is there.
+        // By default `--follow` starts at the end; without it, start at the beginning.
         let unsaid = if self.follow { "end" } else { "start" };
         Ok(Range::parse(
             self.offsets.as_deref().unwrap_or(unsaid),
@@ -278,7 +280,7 @@ impl Consume {
         Ok(())
     }
 
-    /// When it ends, by ctrl-C too, all that was printed is committed.
+    /// Consumes as a group member. On exit, including Ctrl-C, commits the offsets of everything printed.
     fn read_as_member(
         &self,
         group: &str,
@@ -290,11 +292,11 @@ impl Consume {
             (OffsetSpec::End, None) => When::Latest,
             (OffsetSpec::At(ms), None) => When::At(ms),
             _ => {
-                let text = "a group reads on from what it has committed: -o start, end or @TIME says where a new one begins";
+                let text = "with --group, -o only sets where a group without committed offsets starts, and must be start, end or @TIME";
                 return Err(Usage(text.to_owned()).into());
             }
         };
-        // Ctrl-C ends at once while there is nothing to commit, and when it comes again.
+        // Ctrl-C exits immediately while there is nothing to commit, or when pressed a second time.
         let interrupted = Arc::new(AtomicBool::new(true));
         let ends_at_once = Arc::clone(&interrupted);
         signal_hook::flag::register_conditional_shutdown(SIGINT, INTERRUPTED, ends_at_once)?;
@@ -306,7 +308,7 @@ impl Consume {
         interrupted.store(false, Ordering::Relaxed);
         let read = self.read_on(&mut member, &reading, &interrupted, printer);
         if let Err(error) = read {
-            // What was printed last may not have arrived: others read it again.
+            // The last output may have been lost, so leave without committing; those records are consumed again.
             let _ = block_on(member.abandon());
             return Err(error);
         }
@@ -327,7 +329,7 @@ impl Consume {
         let (mut goes_on, mut committed) = (true, Instant::now());
         while goes_on && !interrupted.load(Ordering::Relaxed) {
             for fetched in block_on(member.poll(WAIT))? {
-                // What is not printed is read by whoever comes next.
+                // Seek back over records that were not printed, so that they are not committed.
                 let unread = match goes_on {
                     true => printer.print_all(&fetched, i64::MAX)?,
                     false => fetched.records.first().map(|record| record.offset),

@@ -1,4 +1,4 @@
-//! Where records come from.
+//! Record sources for `produce`.
 
 use std::fs::File;
 use std::io::Read;
@@ -16,17 +16,17 @@ use super::made_up::MadeUp;
 use crate::commands::escapes::unescaped;
 use crate::commands::{Usage, json};
 
-/// The longest line: what a broker takes by default is a sixteenth of it.
+/// Maximum line length: 16 times a broker's default message size limit.
 const LINE_BYTES_MAX: usize = 16 << 20;
 
-/// Records one after the other.
+/// A source of records.
 pub(super) enum Input {
-    /// The same value so many times.
+    /// One value, repeated `left` times.
     Same {
         value: Option<Bytes>,
         left: u64,
     },
-    /// Another one each time.
+    /// Values generated from a template.
     MadeUp {
         template: MadeUp,
         left: u64,
@@ -35,7 +35,7 @@ pub(super) enum Input {
 }
 
 impl Input {
-    /// Whether the next record may have to be waited for.
+    /// Returns whether reading the next record may block.
     pub(super) fn may_block(&mut self) -> anyhow::Result<bool> {
         match self {
             Input::Same { .. } | Input::MadeUp { .. } => Ok(false),
@@ -43,7 +43,7 @@ impl Input {
         }
     }
 
-    /// The next record, with the partition that it names.
+    /// Returns the next record and its partition, if the input specifies one.
     pub(super) fn next(
         &mut self,
         common: &Record,
@@ -72,20 +72,20 @@ fn now_ms() -> i64 {
     Timestamp::now().as_millisecond()
 }
 
-/// Standard input or a file: `poll` can tell whether a read would wait.
+/// Standard input or a file, on which `poll` can tell whether a read would block.
 trait Source: Read + AsFd {}
 
 impl<T: Read + AsFd> Source for T {}
 
-/// Lines of a stream.
+/// Records read from a stream, one per line.
 pub(super) struct Lines {
     from: Box<dyn Source>,
     of: Of,
     format: Option<Divided>,
     left: u64,
-    /// From 1 on.
+    /// The 1-based number of the last line read.
     number: u64,
-    /// What has been read; before `at` it was taken, and up to `seen` there is no end of a line.
+    /// Buffered input. Bytes before `at` are consumed, and there is no newline between `at` and `seen`.
     buffer: Vec<u8>,
     at: usize,
     seen: usize,
@@ -116,7 +116,7 @@ impl Lines {
         })
     }
 
-    /// Whether the rest of the next line has to be waited for.
+    /// Returns whether reading the rest of the next line would block.
     fn may_block(&mut self) -> anyhow::Result<bool> {
         while !self.is_over && self.end().is_none() {
             let mut fds = [PollFd::from_borrowed_fd(self.from.as_fd(), PollFlags::IN)];
@@ -132,7 +132,7 @@ impl Lines {
         Ok(false)
     }
 
-    /// Where the next line ends, if all of it is there.
+    /// Returns the position of the next newline, if it is in the buffer.
     fn end(&mut self) -> Option<usize> {
         let from = self.seen.max(self.at);
         let unseen = self.buffer.get(from..).unwrap_or_default();
@@ -147,7 +147,7 @@ impl Lines {
         (self.seen, self.at) = (self.seen - self.at, 0);
         if self.buffer.len() > LINE_BYTES_MAX {
             let number = self.number + 1;
-            anyhow::bail!("line {number} has more than {LINE_BYTES_MAX} bytes");
+            anyhow::bail!("line {number} exceeds the limit of {LINE_BYTES_MAX} bytes");
         }
         let there = self.buffer.len();
         self.buffer.resize(there + STEP_BYTES, 0);
@@ -196,7 +196,7 @@ impl Lines {
             None => (None, Bytes::from(line)),
             Some(format) => format
                 .of(&line)
-                .with_context(|| format!("line {number} is not as -f says"))?,
+                .with_context(|| format!("line {number} does not match the -f format"))?,
         };
         let record = Record {
             key: key.or_else(|| common.key.clone()),
@@ -208,7 +208,7 @@ impl Lines {
     }
 }
 
-/// `%k`, what stands between, `%v`; either side may be missing.
+/// A parsed `-f` format: an optional prefix, optionally `%k` and a separator, then `%v`.
 struct Divided {
     before: Vec<u8>,
     between: Option<Vec<u8>>,
@@ -219,7 +219,7 @@ impl Divided {
         let text = text.strip_suffix(r"\n").unwrap_or(text);
         let wrong = || {
             Usage(format!(
-                "`{text}` divides no line: write `%k %v`, with what stands between them"
+                "invalid format `{text}`: expected `%v`, or `%k` and `%v` with a separator, such as `%k %v`"
             ))
         };
         let value = text.strip_suffix("%v").or_else(|| text.strip_suffix("%s"));

@@ -1,4 +1,4 @@
-//! `--template`: values that differ where they are told to.
+//! `produce --template`: generates values from a template with placeholders.
 
 use bytes::Bytes;
 use jiff::Timestamp;
@@ -9,20 +9,20 @@ use crate::commands::Usage;
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Part {
     Literal(String),
-    /// From 0 on.
+    /// A sequence number, starting at 0.
     Number,
     Uuid,
-    /// Unix time in ms.
+    /// Unix time in milliseconds.
     Timestamp,
-    /// The time as machines write it.
+    /// The current time in RFC 3339 format.
     Time,
-    /// From the first to the last, both included.
+    /// A random integer in this inclusive range.
     Random(i64, i64),
-    /// One of these.
+    /// A random choice from these strings.
     Choice(Vec<String>),
 }
 
-/// A template that was read.
+/// A parsed template.
 #[derive(Debug, Clone)]
 pub(in crate::commands) struct MadeUp {
     parts: Vec<Part>,
@@ -76,7 +76,7 @@ fn random_bytes() -> [u8; 16] {
     assert_eq!(
         filled,
         Ok(bytes.len()),
-        "the kernel has so few random bytes at once"
+        "getrandom always fills a 16-byte buffer"
     );
     bytes
 }
@@ -100,7 +100,7 @@ fn part(text: &str) -> Result<Part, Usage> {
         ["time"] => Part::Time,
         ["random", least, most] => match (least.parse(), most.parse()) {
             (Ok(least), Ok(most)) if least <= most => Part::Random(least, most),
-            _ => return Err(Usage(format!("`{text}`: write random:1:9"))),
+            _ => return Err(Usage(format!("invalid placeholder `{text}`: expected random:MIN:MAX with MIN <= MAX"))),
         },
         ["choice", of @ ..] if !of.is_empty() => {
             Part::Choice(of.iter().map(|one| (*one).to_owned()).collect())
@@ -108,7 +108,7 @@ fn part(text: &str) -> Result<Part, Usage> {
         _ => {
             let known = "i, uuid, timestamp, time, random:1:9 and choice:a:b";
             return Err(Usage(format!(
-                "`{{{{{text}}}}}` stands for nothing: there are {known}"
+                "unknown placeholder `{{{{{text}}}}}`: supported are {known}"
             )));
         }
     })

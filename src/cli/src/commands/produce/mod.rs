@@ -1,4 +1,4 @@
-//! `produce`: a value, lines, records as JSON, or made up ones.
+//! `produce`: sends a single value, lines of text, JSON records or generated values.
 
 mod input;
 mod made_up;
@@ -23,65 +23,65 @@ use crate::escape::notice;
 use input::{Input, Lines};
 pub(super) use made_up::MadeUp;
 
-/// A client that calls itself so is told where the time of each of its requests went.
+/// The broker records the stage times of every request whose client ID has this prefix.
 const EXPLAINED_CLIENT: &str = "tailwater-explain";
 
 const EXPLAINED_WITHIN: Duration = Duration::from_secs(1);
 
-/// What a line is.
+/// The format of input lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum Of {
-    /// A value
+    /// Each line is a value
     Text,
-    /// A record as `consume --format jsonl` prints it
+    /// Each line is a JSON record, as printed by `consume --format jsonl`
     Jsonl,
 }
 
-/// See the module.
+/// Arguments of `produce`.
 #[derive(Debug, Args)]
 pub(crate) struct Produce {
-    /// The topic
+    /// Topic name
     #[arg(add = completions::topics())]
     topic: String,
-    /// The value; without one each line of standard input is a record
+    /// Record value. If omitted, each line of standard input is a record
     value: Option<String>,
-    /// Lines of this file instead of standard input
+    /// Read lines from this file instead of standard input
     #[arg(long, value_name = "FILE", conflicts_with = "value")]
     file: Option<std::path::PathBuf>,
-    /// What a line is
+    /// Input format
     #[arg(long, value_enum, default_value = "text", conflicts_with = "value")]
     input: Of,
-    /// How a line is divided: `%k %v`, `%k\t%v`
+    /// Split each line into key and value, e.g. `%k %v` or `%k\t%v`
     #[arg(short = 'f', value_name = "FORMAT", conflicts_with_all = ["input", "value"])]
     line_format: Option<String>,
-    /// Values made up like this: {"id":"{{uuid}}","n":{{i}},"at":{{timestamp}},"x":{{random:1:9}}}
+    /// Generate values from a template, e.g. {"id":"{{uuid}}","n":{{i}},"at":{{timestamp}},"x":{{random:1:9}}}
     #[arg(long, value_name = "TEXT", conflicts_with_all = ["value", "file", "input"])]
     template: Option<String>,
-    /// No value: the record deletes its key in a compacted topic
+    /// Send a null value (a tombstone, which deletes the key in a compacted topic)
     #[arg(long, conflicts_with_all = ["value", "file", "input", "template"])]
     null: bool,
-    /// The key
+    /// Record key
     #[arg(short, long)]
     key: Option<String>,
-    /// A header; more than one may have the same name
+    /// Record header; may be repeated, also with the same name
     #[arg(short = 'H', long, value_name = "NAME=VALUE")]
     header: Vec<String>,
-    /// The partition [default: the key's, or any]
+    /// Partition [default: chosen by key, or any if there is no key]
     #[arg(short, long)]
     partition: Option<i32>,
-    /// So many records, the value again and again [default: all lines, or one]
+    /// Number of records to send; a single value is repeated [default: all input lines, or 1]
     #[arg(short = 'n', long, value_name = "N")]
     count: Option<u64>,
-    /// So many records a second at most
+    /// Maximum records per second
     #[arg(long, value_name = "N")]
     rate: Option<f64>,
-    /// none, gzip, snappy, lz4 or zstd
+    /// Compression codec: none, gzip, snappy, lz4 or zstd
     #[arg(short = 'z', long, value_name = "CODEC", default_value = "none")]
     compression: String,
-    /// When a record counts as written: all, 1 or 0
+    /// Required acknowledgements: all, 1 or 0
     #[arg(long, default_value = "all")]
     acks: String,
-    /// Say where the time of the last record went, stage by stage; of a Tailwater with --admin
+    /// Show the latency of the last request by stage (requires a Tailwater broker started with --admin)
     #[arg(long)]
     explain: bool,
     #[command(flatten)]
@@ -92,7 +92,7 @@ pub(crate) struct Produce {
     target: Target,
 }
 
-/// Sends no faster than it is to.
+/// The rate limiter for `--rate`.
 struct Pace {
     began: Instant,
     sent: u64,
@@ -100,7 +100,7 @@ struct Pace {
 }
 
 impl Pace {
-    /// How long to wait before the next record.
+    /// Returns how long to wait before sending the next record.
     fn left(&self) -> Duration {
         let due = self.rate.map_or(0.0, |rate| self.sent as f64 / rate);
         let due = Duration::try_from_secs_f64(due).unwrap_or(Duration::MAX);
@@ -122,7 +122,7 @@ impl Produce {
             .find(|codec| codec.name() == self.compression);
         let codec = codec.ok_or_else(|| {
             Usage(format!(
-                "`{}` is no codec: none, gzip, snappy, lz4, zstd",
+                "unknown compression codec `{}`: expected none, gzip, snappy, lz4 or zstd",
                 self.compression
             ))
         })?;
@@ -131,7 +131,7 @@ impl Produce {
             "1" => Acks::Leader,
             "0" => Acks::None,
             other => {
-                return Err(Usage(format!("`{other}` is no number of acks: all, 1 or 0")).into());
+                return Err(Usage(format!("invalid --acks `{other}`: expected all, 1 or 0")).into());
             }
         };
         Ok(ProducerConfig {
@@ -142,12 +142,12 @@ impl Produce {
         })
     }
 
-    /// What each record has that does not say otherwise.
+    /// Returns a record with the default key and headers from the command line.
     fn common(&self) -> anyhow::Result<Record> {
         let headers = self.header.iter().map(|header| {
             let divided = header.split_once('=');
             let (key, value) =
-                divided.ok_or_else(|| Usage(format!("-H {header}: write NAME=VALUE")))?;
+                divided.ok_or_else(|| Usage(format!("invalid header `{header}`: expected NAME=VALUE")))?;
             Ok(Header {
                 key: Bytes::from(key.to_owned()),
                 value: Some(Bytes::from(value.to_owned())),
@@ -187,11 +187,11 @@ impl Produce {
 
     pub(super) fn run(&self) -> anyhow::Result<()> {
         if !self.explain && self.output.is_chosen() {
-            let text = "--format is for what --explain prints; --input jsonl takes records as JSON";
+            let text = "--format only applies to --explain; to produce JSON records, use --input jsonl";
             return Err(Usage(text.to_owned()).into());
         }
         if self.rate.is_some_and(|rate| rate.is_nan() || rate <= 0.0) {
-            return Err(Usage("--rate is above 0".to_owned()).into());
+            return Err(Usage("--rate must be greater than 0".to_owned()).into());
         }
         let (config, common, mut input) = (self.config()?, self.common()?, self.input()?);
         let mut client = self.target.config()?;
@@ -210,7 +210,7 @@ impl Produce {
         };
         loop {
             let wait = pace.left();
-            // Whoever waits for the next record has all before it written.
+            // Flush before waiting, so that earlier records are not held back.
             if !wait.is_zero() || input.may_block()? {
                 told.add(block_on(producer.flush())?);
                 std::thread::sleep(wait);
@@ -237,7 +237,7 @@ impl Produce {
         }
     }
 
-    /// Where the time of that client's last produce went.
+    /// Prints the stage times of the last produce request from `client`.
     fn explained(&self, client: &str) -> anyhow::Result<()> {
         let began = Instant::now();
         loop {
@@ -247,17 +247,17 @@ impl Produce {
             if let Some(own) = own.next() {
                 return print_waterfall(&self.output, &own["stages"]);
             }
-            // It is told right after its answer has left.
+            // The broker records the times just after sending the response, so retry briefly.
             anyhow::ensure!(
                 began.elapsed() < EXPLAINED_WITHIN,
-                "the broker tells nothing of it"
+                "the admin API has no stage times for this request; check that --admin refers to the same broker"
             );
             std::thread::sleep(Duration::from_millis(5));
         }
     }
 }
 
-/// What was written, for people.
+/// A summary of the delivered records.
 #[derive(Default)]
 struct Told {
     records: u64,
@@ -273,9 +273,9 @@ impl Told {
         self.last = delivered.into_iter().last().or(self.last.take());
     }
 
-    /// Whoever sends the rest again has to know where it begins.
+    /// Returns error context that tells the user where to resume.
     fn before_a_fault(&self) -> String {
-        format!("{} records before it are written", self.records)
+        format!("input error after {} records were produced", self.records)
     }
 
     fn say(&self, topic: &str) {

@@ -1,4 +1,4 @@
-//! `shadow`: what a broker is to copy, and the commands for a broker that does.
+//! `shadow`: the options that select what a broker copies, and the commands that manage shadow topics.
 
 mod promote;
 mod verify;
@@ -18,35 +18,35 @@ use super::target::{Blocking, Target};
 use crate::escape::notice;
 use crate::settings::{duration, size};
 
-/// Run a broker that copies live topics of any Kafka; see how far they are, verify and promote them
+/// Run a broker that mirrors topics from another Kafka cluster, or monitor, verify and promote those topics
 #[derive(Debug, Args)]
 pub(crate) struct Source {
-    /// Brokers of the source to ask first
+    /// Bootstrap servers of the source cluster
     #[arg(long, value_name = "HOST:PORT,...")]
     from: String,
-    /// The topics to copy: names, or a regular expression for whole names
+    /// Topics to copy: comma-separated names, or a regular expression that matches whole names
     #[arg(long, value_name = "REGEX")]
     topics: Pattern,
-    /// The groups whose committed offsets are kept in step [default: none]
+    /// Consumer groups whose committed offsets are synchronized [default: none]
     #[arg(long, value_name = "REGEX")]
     groups: Option<Pattern>,
-    /// Bytes a second to fetch at most, as 50MiB [default: what source and disk allow]
+    /// Maximum bytes fetched per second, such as 50MiB [default: unlimited]
     #[arg(long, value_name = "SIZE", value_parser = rate)]
     rate: Option<NonZeroU64>,
-    /// How often the source is asked for its topics, their configurations and committed offsets
+    /// Interval for synchronizing topics, configurations and committed offsets from the source
     #[arg(long, value_name = "TIME", default_value = "5s", value_parser = time)]
     refresh: Duration,
-    /// A file of a client's settings for the source, as Kafka's own tools take
+    /// Client properties file for the source cluster, as used by Kafka's tools
     #[arg(short = 'F', long, value_name = "FILE")]
     command_config: Option<PathBuf>,
-    /// A client's setting for the source: security.protocol, sasl.username, sasl.password=file:PATH
+    /// Client property for the source cluster, e.g. security.protocol, sasl.username, sasl.password=file:PATH
     #[arg(short = 'X', value_name = "KEY=VALUE")]
     setting: Vec<String>,
 }
 
 fn rate(text: &str) -> Result<NonZeroU64, String> {
     NonZeroU64::new(size(text.trim_end_matches("/s"))?)
-        .ok_or_else(|| "nothing would be copied".to_owned())
+        .ok_or_else(|| "the rate must be greater than 0".to_owned())
 }
 
 fn time(text: &str) -> Result<Duration, String> {
@@ -54,7 +54,7 @@ fn time(text: &str) -> Result<Duration, String> {
 }
 
 impl Source {
-    /// What the broker is told. The error is one sentence.
+    /// Builds the broker's shadow configuration. The error is a message for the user.
     pub(crate) fn config(self) -> Result<ShadowConfig, String> {
         let target = Target::named(&self.from, self.command_config.as_deref(), &self.setting);
         Ok(ShadowConfig {
@@ -67,36 +67,27 @@ impl Source {
     }
 }
 
-/// What to do with a broker's shadows.
+/// The `shadow` subcommands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Shadow {
-    /// Show how far each topic is behind its source, or what keeps it from being copied
+    /// Show each shadow topic's state, lag and errors
     Status {
         #[command(flatten)]
         question: Question,
     },
-    /// End the copying of topics, for good: producers may write to them from then on
+    /// Permanently stop copying topics and make them writable
     Promote(promote::Promote),
-    /// Compare a topic with its source, batch for batch
+    /// Compare a shadow topic with its source, batch by batch
     Verify(verify::Verify),
 }
 
 const COLUMNS: [Column; 6] = [
-    Column("topic", "its name"),
-    Column(
-        "state",
-        "following, paused, promoting, promoted, or refused",
-    ),
-    Column("partitions", "how many it has here"),
-    Column("behind", "offsets that the source has and the copy has not"),
-    Column(
-        "behind_ms",
-        "the age of its newest record while it is behind, or how long the source has been silent",
-    ),
-    Column(
-        "remark",
-        "what keeps it from being copied, or what it lacks of its configurations",
-    ),
+    Column("topic", "topic name"),
+    Column("state", "following, paused, promoting, promoted or rejected"),
+    Column("partitions", "local partition count"),
+    Column("lag", "number of offsets not yet copied from the source"),
+    Column("lag_ms", "age of the newest copied record while lagging, or time since the source last responded"),
+    Column("message", "error that prevents copying, or source configurations that were not applied"),
 ];
 
 impl Shadow {
@@ -112,10 +103,10 @@ impl Shadow {
 fn status_rows(client: &mut Blocking) -> anyhow::Result<Vec<Row>> {
     let status = status(client)?;
     match (&status.source, status.groups) {
-        (Some(source), Some(groups)) => notice!("source {source}; groups in step: {groups}"),
+        (Some(source), Some(groups)) => notice!("source {source}; groups synchronized: {groups}"),
         (Some(source), None) => notice!("source {source}"),
         (None, _) => {
-            notice!("no source has answered this broker: `tailwater shadow --from` names one")
+            notice!("no response from a source cluster; the source is set with `tailwater shadow --from`")
         }
     }
     for problem in status.problem.iter().chain(&status.groups_problem) {
@@ -141,17 +132,17 @@ fn status(client: &mut Blocking) -> anyhow::Result<Status> {
         .find(|entry| entry.name == STATUS_CONFIG)
         .and_then(|entry| entry.value);
     Ok(serde_json::from_str(&told.context(
-        "this broker has no shadows: -b names the one that copies, not its source",
+        "this broker has no shadow topics: -b must name the shadow broker, not its source",
     )?)?)
 }
 
-/// A topic that is a shadow, or was one.
+/// Returns the status of a current or promoted shadow topic.
 fn copy_of<'a>(status: &'a Status, topic: &str) -> anyhow::Result<&'a TopicStatus> {
     let found = status
         .topics
         .iter()
         .find(|of| of.topic == topic && of.state != TopicState::Refused);
     found.with_context(|| {
-        format!("{topic} is no shadow: `tailwater shadow status` shows which topics are")
+        format!("{topic} is not a shadow topic: see `tailwater shadow status`")
     })
 }

@@ -1,4 +1,4 @@
-//! `shadow promote`: the copying ends, at a point that is printed.
+//! `shadow promote`: stops copying topics and prints the offset at which each partition was promoted.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -18,21 +18,21 @@ use crate::escape::notice;
 
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// How long the groups' last offsets are waited for; the source may be gone.
+/// Timeout for the final sync of committed offsets; the source may be unreachable.
 const OFFSETS_WAIT_MAX: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Args)]
 pub(crate) struct Promote {
-    /// Their names
+    /// Topics to promote
     #[arg(required = true, value_name = "TOPIC")]
     topics: Vec<String>,
-    /// First wait until all is copied, no transaction is open, and nobody writes at the source
+    /// First wait until there is no lag, no open transaction and no producer writing to the source
     #[arg(long)]
     until_caught_up: bool,
-    /// For how long nobody has to have written
+    /// Required time without writes to the source
     #[arg(long, value_name = "TIME", default_value = "3s", value_parser = time, requires = "until_caught_up")]
     quiet: Duration,
-    /// When to give up waiting, with nothing promoted
+    /// Maximum time to wait; on timeout nothing is promoted
     #[arg(long, value_name = "TIME", default_value = "600s", value_parser = time, requires = "until_caught_up")]
     timeout: Duration,
     #[command(flatten)]
@@ -40,11 +40,11 @@ pub(crate) struct Promote {
 }
 
 const COLUMNS: [Column; 5] = [
-    Column("topic", "its name"),
-    Column("partition", "its index"),
-    Column("offset", "the first that is not the source's"),
-    Column("epoch", "its leader epoch now"),
-    Column("aborted", "transactions that were open there"),
+    Column("topic", "topic name"),
+    Column("partition", "partition number"),
+    Column("offset", "first offset that was not copied from the source"),
+    Column("leader_epoch", "leader epoch after the promotion"),
+    Column("aborted", "number of open transactions that the promotion aborted"),
 ];
 
 impl Promote {
@@ -67,7 +67,7 @@ impl Promote {
             ))?;
             if of.state == TopicState::Paused {
                 notice!(
-                    "promoted although {} was not being copied, nor its groups' offsets",
+                    "promoted although {} and its committed offsets were not being copied",
                     of.topic
                 );
             } else if of.state == TopicState::Following
@@ -103,10 +103,10 @@ impl Promote {
             .collect()
     }
 
-    /// Until the source, asked `quiet` after all had caught up, still has the same ends.
+    /// Waits until all topics have caught up and the source's end offsets are still unchanged `quiet` later.
     fn wait_until_caught_up(&self, client: &mut Blocking) -> anyhow::Result<()> {
         notice!(
-            "waiting until all is copied and the source has been quiet for {:?}",
+            "waiting until there is no lag and the source has received no writes for {:?}",
             self.quiet
         );
         let due = Instant::now() + self.timeout;
@@ -136,9 +136,9 @@ impl Promote {
             }
             if Instant::now() >= due {
                 let why = why_not.unwrap_or_else(|| {
-                    "somebody writes at the source, or it does not answer".to_owned()
+                    "the source is still receiving writes, or is not responding".to_owned()
                 });
-                return Err(Silence(format!("nothing is promoted: {why}")).into());
+                return Err(Silence(format!("timed out, nothing was promoted: {why}")).into());
             }
             sleep(LOOK_EVERY);
         }
@@ -148,7 +148,7 @@ impl Promote {
 fn why_not_caught_up(of: &TopicStatus) -> Option<String> {
     let why = match (&of.problem, of.behind_records) {
         (Some(problem), _) => format!("is not being copied ({problem})"),
-        (None, None) => "has not heard from its source".to_owned(),
+        (None, None) => "has had no response from its source".to_owned(),
         (None, Some(0)) if of.in_transaction => "has an open transaction".to_owned(),
         (None, Some(0)) => return None,
         (None, Some(records)) => format!("is {records} records behind"),
@@ -156,7 +156,7 @@ fn why_not_caught_up(of: &TopicStatus) -> Option<String> {
     Some(format!("{} {why}", of.topic))
 }
 
-/// Until the source's groups have been asked for their offsets since these topics were promoted.
+/// Waits until committed offsets have been synchronized from the source at least once since the promotion.
 fn wait_for_offsets(client: &mut Blocking, promoted: &[&TopicStatus]) -> anyhow::Result<()> {
     let due = Instant::now() + OFFSETS_WAIT_MAX;
     loop {
@@ -171,8 +171,8 @@ fn wait_for_offsets(client: &mut Blocking, promoted: &[&TopicStatus]) -> anyhow:
             let why = status
                 .groups_problem
                 .or(status.problem)
-                .unwrap_or_else(|| "the source has not told them".to_owned());
-            notice!("groups may read records again, as their last offsets are not here: {why}");
+                .unwrap_or_else(|| "no response from the source".to_owned());
+            notice!("the final committed offsets were not synchronized, so groups may consume records again: {why}");
             return Ok(());
         }
         sleep(LOOK_EVERY);

@@ -1,8 +1,8 @@
-//! `shadow verify`: reads a topic here and at its source, and compares every batch by its header and its checksum,
-//! which is computed anew.
+//! `shadow verify`: reads a topic from the shadow and from its source, and compares every batch by header and
+//! recomputed checksum.
 //!
-//! Each side compacts at its own times. Where the batches of a compacted topic differ, what has to be equal is the
-//! last committed record of each key; that comparison holds a partition's keys in memory.
+//! The two sides compact independently. If the batches of a compacted topic differ, the last committed record of each
+//! key is compared instead, which holds one partition's keys in memory.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -23,15 +23,15 @@ use crate::commands::target::{Blocking, Target};
 
 #[derive(Debug, Args)]
 pub(crate) struct Verify {
-    /// Its name
+    /// Topic name
     topic: String,
-    /// Brokers of the source [default: those that the topic is copied from]
+    /// Bootstrap servers of the source cluster [default: those that the topic is copied from]
     #[arg(long, value_name = "HOST:PORT,...")]
     from: Option<String>,
-    /// A file of a client's settings for the source
+    /// Client properties file for the source cluster
     #[arg(long, value_name = "FILE")]
     from_config: Option<PathBuf>,
-    /// A client's setting for the source, as -X is for the shadow
+    /// Client property for the source cluster (-X applies to the shadow broker)
     #[arg(long, value_name = "KEY=VALUE")]
     from_setting: Vec<String>,
     #[command(flatten)]
@@ -39,28 +39,22 @@ pub(crate) struct Verify {
 }
 
 const COLUMNS: [Column; 6] = [
-    Column("partition", "its index"),
-    Column("from", "the first offset that both have"),
-    Column("to", "up to where they were compared"),
-    Column("batches", "how many are equal from the first on"),
-    Column(
-        "behind",
-        "offsets that the source has beyond, which are not compared",
-    ),
-    Column(
-        "verdict",
-        "equal, equal by key (of a compacted topic), or where they differ",
-    ),
+    Column("partition", "partition number"),
+    Column("from", "first offset that both sides have"),
+    Column("to", "end of the compared range (exclusive)"),
+    Column("batches", "number of leading batches that are equal"),
+    Column("lag", "offsets at the source beyond the compared range"),
+    Column("status", "equal, equal by key (compacted topics), or the first offset that differs"),
 ];
 
-/// The shadow, or its source.
+/// A connection to either the shadow broker or the source.
 struct Side {
     topic: Arc<str>,
     config: Config,
     client: Blocking,
 }
 
-/// Of each key the offset of its last record, and a hash of that record unless it is a tombstone.
+/// For each key, the offset of its last record and that record's hash, or `None` for a tombstone.
 type Keys = BTreeMap<Vec<u8>, (i64, Option<u64>)>;
 
 impl Verify {
@@ -94,7 +88,7 @@ impl Verify {
         );
         let mut here = Side::open(&self.question.target, &self.topic)?;
         let mut there = Side::open(&source, &self.topic)
-            .context("the source, whose settings --from-config names")?;
+            .context("cannot connect to the source (set its client properties with --from-config)")?;
         let at_source = block_on(there.client.topic(&self.topic))?.partitions.len() as i32;
         let copied = if copy.promoted_at.is_empty() {
             copy.partitions
@@ -103,7 +97,7 @@ impl Verify {
         };
         ensure!(
             copied == at_source,
-            "the source has {at_source} partitions, and {copied} are copied"
+            "the source has {at_source} partitions, but the shadow has {copied}"
         );
         let mut rows = Vec::new();
         for index in 0..copied {
@@ -142,7 +136,7 @@ impl Verify {
     }
 }
 
-/// How many batches are equal, and the offset of the first that is not.
+/// Returns the number of leading batches that are equal, and the offset of the first that differs.
 fn compare_batches(
     here: &mut Side,
     there: &mut Side,
@@ -166,8 +160,8 @@ fn compare_batches(
     Ok((equal, None))
 }
 
-/// Up to where committed records were compared, and the least offset of a record that is its key's last on one
-/// side only.
+/// Compares the last committed record of each key. Returns the offset up to which records were compared, and the lowest
+/// offset at which the sides differ.
 fn compare_keys(
     here: &Side,
     there: &Side,
@@ -179,14 +173,15 @@ fn compare_keys(
     let end = both.end.min(our_end).min(their_end);
     let differs_at = |key: &Vec<u8>| {
         let lasts = [ours.get(key), theirs.get(key)];
-        // A later record may have taken the place of the one that was copied.
+        // Skip keys with a record beyond the compared range, which may have superseded the copied one.
         let is_newer = lasts.iter().flatten().any(|(offset, _)| *offset >= end);
         let [own, other] = lasts.map(|last| last.filter(|(_, hash)| hash.is_some()));
         own.or(other)
             .filter(|_| !is_newer && own != other)
             .map(|(offset, _)| *offset)
     };
-    // Both have the same records, and a transaction is open here that has ended there.
+    // Detect a transaction that is complete at the source but still open in the shadow, although both have the same
+    // records.
     let hangs = (our_end < their_end && their_end <= both.end).then_some(our_end);
     Ok((
         end,
@@ -222,7 +217,7 @@ impl Side {
         Ok(at(When::Earliest)?[0]..at(When::Latest)?[0])
     }
 
-    /// Headers from an offset on, each with the checksum that its batch has in fact.
+    /// Fetches batch headers starting at `offset`, each with its recomputed checksum.
     fn batches(
         &mut self,
         index: i32,
@@ -237,7 +232,7 @@ impl Side {
             .collect())
     }
 
-    /// Of the committed records from an offset on, and where these end.
+    /// Reads the committed records starting at `from`. Returns the last record of each key, and the last stable offset.
     fn keys(&self, index: i32, from: i64) -> anyhow::Result<(Keys, i64)> {
         let config = Config {
             reads_uncommitted: false,
