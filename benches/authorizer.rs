@@ -1,5 +1,5 @@
-//! What a decision costs: `cargo bench --bench authorizer`. Beside a hundred thousand entries of others, a user
-//! with a hundred of their own is asked about a topic again and again, and about another each time.
+//! Benchmarks one authorization decision: `cargo bench --bench authorizer`. The ACL store has 100,000 entries for other
+//! users and 100 for the measured user. Measures both a cached decision and a decision after an ACL change.
 #![allow(missing_docs, reason = "criterion's macros make public items")]
 
 use std::hint::black_box;
@@ -51,11 +51,11 @@ fn decisions(criterion: &mut Criterion) {
             topic,
         )
     };
-    criterion.bench_function("asked before", |bencher| {
+    criterion.bench_function("cached decision", |bencher| {
         bencher.iter(|| assert!(ask(&mut known, 1, black_box("orders-7"))));
     });
     let mut version = 0;
-    criterion.bench_function("after a change", |bencher| {
+    criterion.bench_function("after an ACL change", |bencher| {
         let mut fresh = judge();
         bencher.iter(|| {
             version += 1;

@@ -1,6 +1,6 @@
-//! What checking and rewriting one batch costs: `cargo bench --bench batch`.
+//! Benchmarks validating and rewriting one record batch: `cargo bench --bench batch`.
 //!
-//! Batches of 1 KiB and 16 KiB (uncompressed) of records of 100 bytes and of one record, whose text
+//! Batches are 1 KiB or 16 KiB uncompressed, and hold either 100-byte records or a single record. The record text
 //! compresses to about a third.
 #![allow(missing_docs, reason = "criterion's macros make public items")]
 

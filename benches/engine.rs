@@ -1,7 +1,7 @@
-//! What the engine costs: a poll, durable writes, and a round trip over the loopback.
+//! Benchmarks the I/O engine: task polls, durable writes and loopback round trips.
 //!
-//! `cargo bench --bench engine [-- DIRECTORY]`. Prints microseconds; the
-//! disk and the machine speak through every number, so compare within one run.
+//! Run with `cargo bench --bench engine [-- DIRECTORY]`. Prints microseconds. Results depend on the disk and the
+//! machine, so compare only within one run.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -45,14 +45,14 @@ fn main() {
         "us", "p50", "p99", "p99.9", "max"
     );
     report(
-        "1000 polls, each asked for by the one before",
+        "1000 polls of a self-waking task",
         polls(cpus[0]),
     );
     report(
-        "1000 requests recorded, of ten stages each",
+        "1000 requests recorded, all stages",
         recordings(cpus[0]),
     );
-    for (name, kept) in [("its buffer kept", false), ("copied to a pack", true)] {
+    for (name, kept) in [("buffer retained", false), ("copied to an arena", true)] {
         for len in [100, 4000, 16 << 10] {
             let name = format!("1000 x {len} bytes, {name}");
             report(&name, kept_commits(cpus[0], len, kept));
@@ -92,8 +92,7 @@ fn report(name: &str, mut times: Vec<Duration>) {
     );
 }
 
-/// How long a thousand polls of a task take that has nothing to do but to be polled again: the
-/// executor, the task's waker, and the watch for polls that hold the loop.
+/// Measures 1,000 polls of a task that only wakes itself. Covers the executor, the task's waker and the stall detector.
 fn polls(cpu: usize) -> Vec<Duration> {
     let (sender, receiver) = channel();
     let main = move |_| {
@@ -121,7 +120,7 @@ fn polls(cpu: usize) -> Vec<Duration> {
     receiver.into_iter().collect()
 }
 
-/// How long it takes to add a thousand requests to the histograms, of lengths that a produce has.
+/// Measures recording 1,000 requests in the latency histograms, with durations typical of produce requests.
 fn recordings(cpu: usize) -> Vec<Duration> {
     let (sender, receiver) = channel();
     let main = move |_| {
@@ -133,7 +132,7 @@ fn recordings(cpu: usize) -> Vec<Duration> {
                 for _ in 0..1000 {
                     let mut times = StageTimes::default();
                     for stage in Stage::ALL {
-                        // Some hundred buckets, in no order.
+                        // Pseudo-random durations that spread over about a hundred buckets.
                         length = length
                             .wrapping_mul(6_364_136_223_846_793_005)
                             .wrapping_add(1);
@@ -150,8 +149,8 @@ fn recordings(cpu: usize) -> Vec<Duration> {
     receiver.into_iter().collect()
 }
 
-/// How long a thousand commits take of so many bytes of records, without their writes: an aligned
-/// buffer is made, and what readers may ask for is kept, 16 MiB of it, the oldest let go.
+/// Measures buffer handling for 1,000 WAL batches of `len` record bytes, without the writes: allocating an aligned
+/// buffer and caching the bytes for readers. The cache holds 16 MiB and evicts the oldest entry.
 fn kept_commits(cpu: usize, len: usize, packed: bool) -> Vec<Duration> {
     const KEPT_BYTES: usize = 16 << 20;
     let (sender, receiver) = channel();
@@ -187,7 +186,7 @@ fn kept_commits(cpu: usize, len: usize, packed: bool) -> Vec<Duration> {
     receiver.into_iter().collect()
 }
 
-/// One durable write after the other, over space that was written before.
+/// Measures sequential durable writes that overwrite previously written space.
 fn durable_writes(dir: &Path, cpu: usize, len: usize) -> Vec<Duration> {
     let path = dir.join(format!("tailwater-bench-{}", std::process::id()));
     let (sender, receiver) = channel();
@@ -226,7 +225,7 @@ fn durable_writes(dir: &Path, cpu: usize, len: usize) -> Vec<Duration> {
     receiver.into_iter().collect()
 }
 
-/// A shard that echoes, and a client that blocks on a thread without a processor of its own.
+/// Measures round trips between an echo shard and a blocking client on an unpinned thread.
 fn echo(cpu: usize, poll: Poll) -> Vec<Duration> {
     let stop = Shutdown::new();
     let (sender, receiver) = channel();

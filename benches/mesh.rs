@@ -1,8 +1,7 @@
-//! What it costs to ask another shard: round trips between two pinned shards, by poll mode.
+//! Benchmarks cross-shard requests: round trips between two pinned shards, in each poll mode.
 //!
-//! `cargo bench --bench mesh`. Prints nanoseconds for one call at a time, for
-//! many at once what each takes of the whole, and how late the asker's timers are meanwhile. Needs
-//! two processors with nothing else to do.
+//! Run with `cargo bench --bench mesh`. Prints, in nanoseconds, the latency of sequential calls, the amortized cost of
+//! concurrent calls, and the timer delay on the calling shard. Needs two idle CPUs.
 #![allow(
     clippy::unwrap_used,
     clippy::print_stdout,
@@ -24,14 +23,14 @@ const AT_ONCE: usize = 64;
 const ROUNDS: usize = 5_000;
 const TIMERS: usize = 2_000;
 
-/// What a produce or a fetch hands over is about this large.
+/// A payload about as large as a forwarded produce or fetch request.
 type Request = [u64; 8];
 
 fn main() {
     let cpus = shards::usable_cpus().unwrap();
     assert!(
         cpus.len() >= 2,
-        "two processors are needed, not {}",
+        "this benchmark needs two CPUs, found {}",
         cpus.len()
     );
     println!(
@@ -46,9 +45,9 @@ fn main() {
         ("adaptive 50 us", adaptive),
         ("parked", Poll::Park),
     ] {
-        for (answer, later) in [("now", false), ("from a task", true)] {
+        for (answer, later) in [("inline", false), ("from a task", true)] {
             measure(
-                &format!("{mode}, answered {answer}"),
+                &format!("{mode}, reply {answer}"),
                 &cpus[..2],
                 poll,
                 later,
@@ -114,7 +113,7 @@ async fn ask(mesh: Mesh<Request, u64>, sender: Sender<Measured>) {
     mesh.call(to, [0; 8]).await.unwrap();
 }
 
-/// How late timers are while one call follows the other: what the engine's own work waits for.
+/// Measures how late timers fire during back-to-back calls, which shows how long the engine's own work is delayed.
 async fn timers_beside(mesh: &Mesh<Request, u64>, to: ShardId) -> Vec<u64> {
     let calling = mesh.clone();
     let calls = shards::spawn("calls", async move {
@@ -132,7 +131,7 @@ async fn timers_beside(mesh: &Mesh<Request, u64>, to: ShardId) -> Vec<u64> {
     late
 }
 
-/// Until a request of zeros.
+/// Serves requests until an all-zero request arrives.
 async fn serve(mesh: Mesh<Request, u64>, later: bool) {
     let end = shards::Shutdown::new();
     let ended = end.clone();

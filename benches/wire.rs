@@ -1,6 +1,6 @@
-//! Nanoseconds for what each produce and fetch pays here: `cargo bench --bench wire`.
+//! Benchmarks per-request protocol decoding and encoding, in nanoseconds: `cargo bench --bench wire`.
 
-#![allow(clippy::disallowed_methods, reason = "a benchmark looks at the clock")]
+#![allow(clippy::disallowed_methods, reason = "a benchmark reads the clock")]
 #![allow(clippy::print_stdout, reason = "a benchmark prints")]
 #![allow(clippy::unwrap_used, reason = "a benchmark's own input")]
 #![allow(clippy::indexing_slicing, reason = "a benchmark's own input")]
@@ -17,7 +17,7 @@ use tailwater_wire::{
 const ROUNDS: usize = 200_000;
 
 fn measure(name: &str, mut once: impl FnMut()) {
-    // The best of five: what the code costs when nothing else runs.
+    // Report the best of five runs, to exclude interference from other processes.
     let best = (0..5).map(|_| {
         let start = Instant::now();
         (0..ROUNDS).for_each(|_| once());
@@ -26,7 +26,7 @@ fn measure(name: &str, mut once: impl FnMut()) {
     println!("{name:<44} {:>6} ns", best.min().unwrap());
 }
 
-/// A produce request of version 9: `partitions` of one topic with `record_bytes` each.
+/// Builds a v9 Produce request for `partitions` partitions of one topic, with `record_bytes` bytes each.
 fn produce_frame(partitions: usize, record_bytes: usize) -> Bytes {
     let mut frame = BytesMut::new();
     frame.put_slice(b"\0\0\0\x09\0\0\0\x07\0\x06client\0\0\xff\xff\0\0\x75\x30\x02\x09my-topic");
@@ -103,7 +103,7 @@ fn metadata(names: usize) {
         frame.put_slice(name.as_bytes());
     }
     let frame = frame.freeze();
-    measure(&format!("metadata skim and decode, {names} names"), || {
+    measure(&format!("metadata prevalidate and decode, {names} names"), || {
         let whole = black_box(frame.clone());
         let decoded = RequestFrame::decode(&whole).unwrap();
         black_box(Request::decode(&decoded.header, whole.slice(decoded.body_at..)).unwrap());

@@ -1,4 +1,4 @@
-//! Registered files and buffers: the processor time of a write.
+//! Measures the CPU time of a write with and without registered files and buffers.
 
 use std::fs::{OpenOptions, write};
 use std::os::fd::AsRawFd;
@@ -30,13 +30,13 @@ pub(crate) fn compare(dir: &Path) {
         iov_base: start.cast_mut().cast(),
         iov_len: BLOCK,
     };
-    // SAFETY: the block outlives the ring's use of it, which ends with this function's last write.
+    // SAFETY: the buffer outlives the ring's use of it, which ends with this function's last write.
     unsafe { ring.submitter().register_buffers(&[memory]) }.unwrap();
     ring.submitter()
         .register_files(&[file.as_raw_fd()])
         .unwrap();
     let ways = [
-        ("write of 4 KiB, O_DIRECT: processor time", false),
+        ("write of 4 KiB, O_DIRECT: CPU time", false),
         ("  the same, file and buffer registered", true),
     ];
     compare_ways(&ways, |is_registered| {
@@ -52,7 +52,7 @@ pub(crate) fn compare(dir: &Path) {
                     .offset(at)
                     .build()
             };
-            // SAFETY: file and block live until the write has completed, which is waited for.
+            // SAFETY: the file and the buffer stay alive until the write completes, which is awaited below.
             unsafe { ring.submission().push(&entry) }.unwrap();
             ring.submit_and_wait(1).unwrap();
             let written = ring.completion().next().unwrap().result();

@@ -1,7 +1,7 @@
-//! What features of io_uring give, each beside what the `uring` engine would do without it.
+//! Compares optional io_uring features with what the `uring` engine would do without them.
 //!
-//! `cargo bench --bench ring [-- DIRECTORY]`. Both ways take turns, round by round,
-//! on one core; a peer spins on another. Prints the median of the rounds and their range.
+//! Run with `cargo bench --bench ring [-- DIRECTORY]`. The variants are interleaved round by round on one core, while a
+//! peer spins on another. Prints the median and range of the rounds.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -37,7 +37,7 @@ fn main() {
     sockets::compare_accepts();
 }
 
-/// A ring as the engine makes it.
+/// Creates an io_uring instance configured like the engine's.
 fn ring() -> IoUring {
     let mut builder = IoUring::builder();
     builder.setup_single_issuer().setup_defer_taskrun();
@@ -50,13 +50,13 @@ fn pin(cpu: usize) {
     sched_setaffinity(None, &set).unwrap();
 }
 
-/// The processor time that this thread has had.
+/// Returns this thread's CPU time.
 fn cpu_time() -> Duration {
     let time = clock_gettime(ClockId::ThreadCPUTime);
     Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec as u32)
 }
 
-/// Runs each way once a round; `run` gives the microseconds of one operation.
+/// Runs each variant once per round and prints the results. `run` returns the microseconds per operation.
 fn compare<W: Copy>(ways: &[(&str, W)], mut run: impl FnMut(W) -> f64) {
     let mut seen = vec![Vec::new(); ways.len()];
     for _ in 0..ROUNDS {

@@ -1,4 +1,4 @@
-//! Requests and connections over the loopback: the processor time that each costs a shard.
+//! Measures a shard's CPU time per request and per accepted connection over loopback.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -18,12 +18,12 @@ const ANSWER: [u8; 60] = [7; 60];
 const REQUESTS: usize = 20_000;
 const ACCEPTS: usize = 1000;
 
-/// Buffers of which the kernel takes one for what it receives: a page of entries.
+/// Number of provided buffers for receives. Their ring entries fill one page.
 const BUFFERS: usize = 256;
 const BUFFER_BYTES: usize = 4096;
 const GROUP: u16 = 0;
 
-/// Marks the completion of an answer.
+/// Flag in `user_data` that marks the completion of a response send.
 const SENT: u64 = 1 << 32;
 
 #[derive(Clone, Copy)]
@@ -34,10 +34,10 @@ struct Way {
 
 pub(crate) fn compare_requests(connections: usize) {
     let names = [
-        "told by a multishot poll, recv, send",
+        "multishot poll, recv, send",
         "multishot receive, send",
-        "told by a multishot poll, recv, sent by the ring",
-        "multishot receive, sent by the ring",
+        "multishot poll, recv, io_uring send",
+        "multishot receive, io_uring send",
     ];
     let names = names.map(|name| format!("1 KiB, {connections} clients: {name}"));
     let way = |number: usize| Way {
@@ -66,7 +66,7 @@ pub(crate) fn compare_requests(connections: usize) {
     });
 }
 
-/// Clients that each have one request under way, on a core of their own.
+/// Runs clients on a separate core, each with one request in flight.
 fn ask(address: SocketAddr, connections: usize, is_over: &AtomicBool) {
     pin(1);
     let streams = (0..connections).map(|_| TcpStream::connect(address).unwrap());
@@ -95,7 +95,7 @@ struct Server {
     ring: IoUring,
     streams: Vec<TcpStream>,
     way: Way,
-    /// What has come of each stream's next request.
+    /// Bytes received so far of each stream's next request.
     received: Vec<usize>,
     buffers: Buffers,
     frame: Vec<u8>,
@@ -121,7 +121,7 @@ impl Server {
     }
 
     fn push(&mut self, entry: &squeue::Entry) {
-        // SAFETY: streams, buffers and the constant answer outlive the ring's use of them.
+        // SAFETY: the streams, the buffers and the constant response outlive the ring's use of them.
         let pushed = unsafe { self.ring.submission().push(entry) };
         pushed.unwrap();
     }
@@ -149,7 +149,8 @@ impl Server {
         }
     }
 
-    /// Whether a request was whole, and is answered.
+    /// Handles a receive or poll completion. Returns true if it completed a request, in which case the response has
+    /// been sent.
     fn take(&mut self, completion: &cqueue::Entry) -> bool {
         let index = completion.user_data() as usize;
         let len = match cqueue::buffer_select(completion.flags()) {
@@ -195,12 +196,12 @@ struct Page([u8; BUFFERS * size_of::<BufRingEntry>()]);
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // The kernel takes none of the buffers from then on.
+        // Stops the kernel from using the buffers.
         self.ring.submitter().unregister_buf_ring(GROUP).unwrap();
     }
 }
 
-/// Buffers that the kernel receives into, in a ring of theirs.
+/// A provided-buffer ring that the kernel receives into.
 struct Buffers {
     page: Box<Page>,
     memory: Vec<u8>,
@@ -215,7 +216,7 @@ impl Buffers {
             tail: 0,
         };
         let page = buffers.page.0.as_ptr() as u64;
-        // SAFETY: the page lives until the server's end, which unregisters it.
+        // SAFETY: the page stays alive until the server is dropped, which unregisters it.
         let registered = unsafe {
             ring.submitter()
                 .register_buf_ring_with_flags(page, BUFFERS as u16, GROUP, 0)
@@ -235,9 +236,9 @@ impl Buffers {
         let address = self.bytes(buffer).as_ptr() as u64;
         let entries: *mut BufRingEntry = self.page.0.as_mut_ptr().cast();
         let place = usize::from(self.tail) % BUFFERS;
-        // SAFETY: the page has room for so many entries.
+        // SAFETY: the page holds `BUFFERS` entries, and `place` is below that.
         let entry = unsafe { entries.add(place) };
-        // SAFETY: the kernel does not read it before the tail says so.
+        // SAFETY: the kernel does not read the entry until the tail is advanced.
         let entry = unsafe { &mut *entry };
         entry.set_addr(address);
         entry.set_len(BUFFER_BYTES as u32);
@@ -245,16 +246,16 @@ impl Buffers {
         self.tail = self.tail.wrapping_add(1);
         // SAFETY: the page begins with the first entry, which holds the tail.
         let tail = unsafe { BufRingEntry::tail(entries) };
-        // SAFETY: aligned, and written by nobody else.
+        // SAFETY: the tail is aligned, and only this thread writes it.
         let tail = unsafe { AtomicU16::from_ptr(tail.cast_mut()) };
         tail.store(self.tail, Ordering::Release);
     }
 }
 
-/// Connections that come as fast as another core makes them.
+/// Measures accepting connections as fast as another core can open them.
 pub(crate) fn compare_accepts() {
     let ways = [
-        ("a connection: told by a poll, accept", false),
+        ("one connection: poll, then accept", false),
         ("  the same by a multishot accept", true),
     ];
     compare_ways(&ways, |by_ring| {
@@ -288,14 +289,14 @@ fn accept_all(listener: &TcpListener, by_ring: bool) -> Vec<std::os::fd::OwnedFd
     let mut is_on = false;
     while accepted.len() < ACCEPTS {
         if !is_on {
-            // SAFETY: it points at nothing, and the listener outlives the ring.
+            // SAFETY: the entry contains no pointers, and the listener outlives the ring.
             unsafe { ring.submission().push(&entry) }.unwrap();
         }
         ring.submit_and_wait(1).unwrap();
         for completion in ring.completion() {
             is_on = cqueue::more(completion.flags());
             if by_ring {
-                // SAFETY: the kernel has just made this descriptor for us.
+                // SAFETY: the kernel has just created this descriptor, and nothing else owns it.
                 accepted.push(unsafe { OwnedFd::from_raw_fd(completion.result()) });
             }
         }

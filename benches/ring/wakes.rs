@@ -1,4 +1,4 @@
-//! Waking a sleeping shard: an eventfd that its ring polls, or a message from another ring.
+//! Compares two ways to wake a sleeping shard: an eventfd that its ring polls, and a message from another ring.
 
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,7 +14,7 @@ use crate::{compare as compare_ways, pin, ring};
 
 const WAKES: usize = 500;
 
-/// What sleeper and waker share.
+/// State shared by the sleeping and the waking thread.
 struct Bed {
     began: Instant,
     woken_nanos: AtomicU64,
@@ -63,7 +63,7 @@ pub(crate) fn compare() {
 
 fn wake_once(bed: &Bed, wake: &mut impl FnMut(), counts_call: bool) -> Duration {
     bed.woken_nanos.store(0, Ordering::Release);
-    // It has to be asleep again.
+    // Give the other thread time to go back to sleep.
     let quiet = Instant::now();
     while quiet.elapsed() < Duration::from_micros(50) {
         std::hint::spin_loop();
@@ -83,7 +83,7 @@ fn wake_once(bed: &Bed, wake: &mut impl FnMut(), counts_call: bool) -> Duration 
 
 fn message(own: &mut IoUring, sleeper: i32) {
     let entry = MsgRingData::new(Fd(sleeper), 0, 1, None).build();
-    // SAFETY: it points at nothing.
+    // SAFETY: the entry contains no pointers.
     unsafe { own.submission().push(&entry) }.unwrap();
     own.submit_and_wait(1).unwrap();
     assert_eq!(own.completion().next().unwrap().result(), 0);
@@ -91,7 +91,7 @@ fn message(own: &mut IoUring, sleeper: i32) {
 
 fn sleep(mut ring: IoUring, bell: &OwnedFd, bed: &Bed) {
     let poll = PollAdd::new(Fd(bell.as_raw_fd()), libc::POLLIN as u32);
-    // SAFETY: it points at nothing, and the bell outlives the ring.
+    // SAFETY: the entry contains no pointers, and the eventfd outlives the ring.
     unsafe { ring.submission().push(&poll.multi(true).build()) }.unwrap();
     while !bed.is_over.load(Ordering::Acquire) {
         ring.submit_and_wait(1).unwrap();

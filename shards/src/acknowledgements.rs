@@ -1,7 +1,7 @@
-//! How many durable acknowledgements kept a latency target, and what the background is left for it.
+//! Counts durable acknowledgements against a latency target, and publishes the resulting background I/O share.
 //!
-//! Owns one row of cells for each shard of a process, as the counters do: one writer, its shard, and
-//! any thread may read. Without a target nothing is counted. Must not know how the share is found.
+//! Like the counters, each shard has one row that only it writes and any thread may read. Nothing is counted without a
+//! target. The share is computed elsewhere.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::context::{self, ShardId};
 use crate::io_class::FULL_SHARE;
 
-/// One shard's, away from other shards' cache lines.
+/// One shard's counts, on their own cache lines.
 #[repr(align(128))]
 struct Row {
     all: AtomicU64,
@@ -18,20 +18,20 @@ struct Row {
     share: AtomicU32,
 }
 
-/// See the module. Clones are the same cells.
+/// Per-shard counts of durable acknowledgements that met or missed the latency target. Clones share the counts.
 #[derive(Clone)]
 pub struct Acknowledgements {
-    /// Nanoseconds; 0 is none.
+    /// The latency target in nanoseconds, or 0 if there is none.
     target: Arc<AtomicU64>,
     rows: Arc<[Row]>,
 }
 
-/// How many there were.
+/// A snapshot of acknowledgement counts.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Acknowledged {
-    /// All of them.
+    /// Total number of durable acknowledgements.
     pub all: u64,
-    /// Those that took longer than the target.
+    /// Number of acknowledgements that took longer than the target.
     pub late: u64,
 }
 
@@ -45,7 +45,7 @@ impl std::fmt::Debug for Acknowledgements {
 }
 
 impl Acknowledgements {
-    /// None yet, and no target, for a process of that many shards.
+    /// Creates zeroed counts without a target, for `shards` shards.
     pub(crate) fn new(shards: u16) -> Acknowledgements {
         let row = |_| Row {
             all: AtomicU64::new(0),
@@ -58,13 +58,13 @@ impl Acknowledgements {
         }
     }
 
-    /// From now on they are counted, against this.
+    /// Sets the latency target and starts counting.
     pub fn set_target(&self, target: Duration) {
         let nanos = u64::try_from(target.as_nanos()).unwrap_or(u64::MAX);
         self.target.store(nanos.max(1), Ordering::Relaxed);
     }
 
-    /// What they are held against, if anything.
+    /// Returns the latency target, if one is set.
     pub fn target(&self) -> Option<Duration> {
         let nanos = self.target.load(Ordering::Relaxed);
         (nanos > 0).then(|| Duration::from_nanos(nanos))
@@ -74,14 +74,14 @@ impl Acknowledgements {
         &self.rows[usize::from(shard.0)]
     }
 
-    /// For the shard itself only: one took that long.
+    /// Records an acknowledgement that took `nanos`. Only `shard` itself may call this.
     fn record(&self, shard: ShardId, nanos: u64) {
         let target = self.target.load(Ordering::Relaxed);
         if target == 0 {
             return;
         }
         let row = self.row(shard);
-        // One writer, so nothing is lost between the two.
+        // There is a single writer, so a separate load and store cannot lose an update.
         let add =
             |cell: &AtomicU64| cell.store(cell.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
         if nanos > target {
@@ -90,7 +90,7 @@ impl Acknowledgements {
         add(&row.all);
     }
 
-    /// Those of a shard since the target was set.
+    /// Returns a shard's counts since the target was set.
     ///
     /// # Panics
     /// If the process has no such shard.
@@ -102,7 +102,7 @@ impl Acknowledgements {
         }
     }
 
-    /// Those of all shards.
+    /// Returns the counts summed over all shards.
     pub fn total(&self) -> Acknowledged {
         let shards = (0..self.rows.len()).map(|shard| ShardId(shard as u16));
         shards.fold(Acknowledged::default(), |sum, shard| {
@@ -114,12 +114,12 @@ impl Acknowledgements {
         })
     }
 
-    /// For the shard itself only: the background has this share.
+    /// Publishes the shard's background I/O share, in thousandths. Only `shard` itself may call this.
     pub fn set_share(&self, shard: ShardId, thousandths: u32) {
         self.row(shard).share.store(thousandths, Ordering::Relaxed);
     }
 
-    /// The background's share on a shard, in thousandths.
+    /// Returns a shard's background I/O share, in thousandths.
     ///
     /// # Panics
     /// If the process has no such shard.
@@ -128,8 +128,8 @@ impl Acknowledgements {
     }
 }
 
-/// A durable acknowledgement of the current shard took that long. Outside a shard, and without a
-/// target, nothing is counted.
+/// Records a durable acknowledgement on the current shard that took `nanos`. Does nothing outside a shard or without a
+/// latency target.
 pub fn record_acknowledgement(nanos: u64) {
     context::with_current(|context| context.figures.acknowledgements.record(context.id, nanos));
 }

@@ -1,10 +1,10 @@
-//! What the C library's allocator is told, once a process.
+//! Process-wide tuning of the C library's allocator.
 //!
-//! By itself glibc raises the size from which it gives memory back to up to 32 MiB, and what it
-//! keeps to twice that: buffers of commits and cold reads then stay in the arenas of the shards'
-//! threads, and a process that held much once weighs as much for ever. With its first values,
-//! 128 KiB for both, an arena's end is given back and asked for again with each commit: up to a fifth
-//! of the throughput. What lies between was measured: docs/decisions/reply-memory.md.
+//! By default glibc raises its mmap threshold dynamically up to 32 MiB, and its trim threshold to twice that. Buffers
+//! for WAL writes and cold reads then stay in the shard threads' arenas, and resident memory never shrinks after a
+//! peak. With the initial values (128 KiB for both), the top of an arena is released and reacquired on every WAL write,
+//! which costs up to a fifth of the throughput. Measurements of the values in between are in
+//! docs/decisions/reply-memory.md.
 
 mod recycling;
 mod small;
@@ -14,23 +14,23 @@ use std::ffi::c_int;
 pub use recycling::Recycling;
 pub(crate) use recycling::keep_buffers;
 
-/// Allocations of this size and more are given back to the kernel when they are freed.
+/// glibc's mmap threshold: allocations of at least this size are returned to the kernel when freed.
 const GIVEN_BACK_BYTES: c_int = 128 * 1024;
 
-/// What an arena keeps at its end at most before it is given back.
+/// glibc's trim threshold: the most free memory that an arena retains at its top.
 const KEPT_BYTES: c_int = 8 * 1024 * 1024;
 
-/// Has large allocations given back when they are freed, and of small ones what is much.
+/// Sets glibc's mmap and trim thresholds, so that freed memory is returned to the kernel.
 pub(crate) fn give_back_large() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     for (what, bytes) in [
         (libc::M_MMAP_THRESHOLD, GIVEN_BACK_BYTES),
         (libc::M_TRIM_THRESHOLD, KEPT_BYTES),
     ] {
-        // SAFETY: it takes two numbers, and may be called at any time.
+        // SAFETY: `mallopt` takes two integers and may be called at any time.
         let taken = unsafe { libc::mallopt(what, bytes) };
         if taken == 0 {
-            tracing::debug!("the allocator keeps its own threshold");
+            tracing::debug!("mallopt failed; using the allocator's default threshold");
         }
     }
 }

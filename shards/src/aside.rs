@@ -1,8 +1,7 @@
-//! Work that would hold a shard for too long, such as proving a key or hashing a password thousands of times: a
-//! few threads do it that give way to the shards.
+//! Low-priority worker threads for jobs that would stall a shard, such as TLS signatures or password hashing.
 //!
-//! Nothing bounds here how much waits for them: whoever asks bounds how much they ask for. What nobody waits for any
-//! more when its turn comes is left out.
+//! The job queues are unbounded, so callers must limit how much they submit. A job is skipped if its future has been
+//! dropped by the time it would start.
 
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -14,7 +13,7 @@ use std::thread;
 use crate::context;
 use crate::engine::EngineHandle;
 
-/// More would take processors from the shards, which is what they are for.
+/// Threads per pool. More threads would take CPU time away from the shards.
 const THREADS_MAX: usize = 2;
 
 type Job = Box<dyn FnOnce() + Send>;
@@ -28,7 +27,7 @@ struct Slot<T> {
 /// simulation, `work` runs in a task named `worker thread`.
 pub async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     static POOL: OnceLock<Sender<Job>> = OnceLock::new();
-    done_by(work, |job| submit(&POOL, "aside", job)).await
+    done_by(work, |job| submit(&POOL, "worker", job)).await
 }
 
 /// Like [`aside`], for work that a client can make last for seconds, such as decompressing a record batch. It has
@@ -38,12 +37,11 @@ pub async fn offload<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stati
     done_by(work, |job| submit(&POOL, "offload", job)).await
 }
 
-/// As [`aside`], for what waits itself, for a network or a disk: on a thread of its own, so that nobody else waits
-/// for that.
+/// Like [`aside`], for work that blocks on the network or a disk. Runs on a new thread, so that it delays no other job.
 pub async fn apart<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     done_by(work, |job| {
-        let spawned = thread::Builder::new().name("apart".to_owned()).spawn(job);
-        spawned.expect("the system has room for a thread");
+        let spawned = thread::Builder::new().name("blocking-io".to_owned()).spawn(job);
+        spawned.expect("failed to spawn a worker thread");
     })
     .await
 }
@@ -109,10 +107,10 @@ fn submit(pool: &OnceLock<Sender<Job>>, name: &str, job: Job) {
             let spawned = thread::Builder::new()
                 .name(format!("{name}-{index}"))
                 .spawn(work);
-            spawned.expect("the system has room for a thread");
+            spawned.expect("failed to spawn a worker thread");
         }
         sender
     });
     let sent = sender.send(job);
-    sent.unwrap_or_else(|_| unreachable!("the threads never end"));
+    sent.unwrap_or_else(|_| unreachable!("worker threads never exit"));
 }

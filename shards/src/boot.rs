@@ -1,8 +1,7 @@
-//! Starting the shards, and waiting for their end.
+//! Starts the shards and waits for them to exit.
 //!
-//! Owns the order of a start: everything that can be refused is checked before any executor
-//! exists and before anything on disk is altered; then all executors start; only when every
-//! one of them stands does `main` begin on each.
+//! Startup has three phases. First, all preconditions are checked, before any executor exists and before anything on
+//! disk changes. Then all executors start. Only when all of them are ready does `main` begin on each.
 
 use std::future::Future;
 use std::io;
@@ -17,27 +16,27 @@ use crate::engine::native::boot::{Epoll, Uring};
 use crate::engine::threads::{self, Main};
 use crate::figures::Figures;
 
-/// What the shards run on.
+/// The I/O engine that the shards run on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Engine {
-    /// Threads with io_uring, by an executor of our own.
+    /// Tailwater's own executor on io_uring.
     Uring,
-    /// Threads with io_uring, by the crate glommio: for kernels that are too old for `uring`.
+    /// The glommio executor on io_uring. Also runs on kernels that are too old for `uring`.
     Glommio,
-    /// Threads without io_uring, by the executor of `uring`: for where io_uring is refused.
+    /// The same executor as `uring`, on epoll, for hosts where io_uring is unavailable.
     Epoll,
-    /// Simulated, seeded. Started by [`crate::sim::Simulation`], never by [`run`].
+    /// The deterministic simulator. Started by [`crate::sim::Simulation`], never by [`run`].
     Sim,
 }
 
-/// A release of Linux: major and minor.
+/// A Linux kernel version: major and minor.
 pub type Release = (u32, u32);
 
 impl Engine {
-    /// Those that run on a kernel, the best first: of these [`run`] takes the first that starts.
+    /// The non-simulated engines in order of preference. By default [`run`] uses the first that starts.
     pub const REAL: [Engine; 3] = [Engine::Uring, Engine::Glommio, Engine::Epoll];
 
-    /// What it is called by those who choose it.
+    /// Returns the engine's name as used in configuration.
     pub const fn name(self) -> &'static str {
         match self {
             Engine::Glommio => "glommio",
@@ -47,8 +46,8 @@ impl Engine {
         }
     }
 
-    /// The oldest kernel that it runs on, and the oldest that interrupts its shards no more than it
-    /// has to. (0, 0): any that there are programs for.
+    /// Returns the minimum kernel version, and the recommended version from which the kernel no longer interrupts
+    /// shards unnecessarily. (0, 0) means any version.
     pub fn kernels(self) -> (Release, Release) {
         match self {
             Engine::Glommio => ((5, 8), (5, 15)),
@@ -58,37 +57,37 @@ impl Engine {
     }
 }
 
-/// What a shard does when it has nothing to do.
+/// The behaviour of an idle shard: sleep or busy-poll.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum Poll {
-    /// Sleeps at once. Costs no processor, and a wake of some 10 to 30 us.
+    /// Sleeps immediately. Uses no CPU while idle, but each wakeup takes about 10 to 30 µs.
     #[default]
     Park,
-    /// Looks on for `spin`, then sleeps. Costs up to that much processor for each sleep.
+    /// Busy-polls for `spin`, then sleeps. Costs up to `spin` of CPU time per sleep.
     Adaptive {
-        /// How long to look on.
+        /// The maximum time to busy-poll before sleeping.
         spin: Duration,
     },
-    /// Never sleeps. Costs a whole processor for each shard, always.
+    /// Never sleeps. Each shard always uses a full CPU.
     Spin,
 }
 
-/// How to start the shards.
+/// Startup configuration of the shards.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RunConfig {
-    /// What they run on; None: the best of [`Engine::REAL`] that starts here.
+    /// The engine to use. `None` selects the first of [`Engine::REAL`] that starts on this host.
     pub engine: Option<Engine>,
-    /// The processor of each shard: its length is the number of shards.
+    /// The CPU that each shard is pinned to. The length is the number of shards.
     pub cpus: Vec<usize>,
-    /// What an idle shard does.
+    /// Whether an idle shard sleeps or busy-polls.
     pub poll: Poll,
-    /// Existing directories, one on each device that files will be on. Boot refuses
-    /// those without direct I/O, and leaves nothing in them.
+    /// Existing directories, one on each device that will hold files. Startup fails if any lacks direct I/O. Probing
+    /// leaves no files behind.
     pub probe_dirs: Vec<PathBuf>,
 }
 
 impl RunConfig {
-    /// One parked shard on each of `cpus`.
+    /// Returns a configuration with one shard on each of `cpus` that sleeps when idle.
     pub fn new(cpus: Vec<usize>) -> RunConfig {
         RunConfig {
             engine: None,
@@ -99,93 +98,92 @@ impl RunConfig {
     }
 }
 
-/// Why the shards could not be started. Each says in one sentence what is missing.
+/// The reason why the shards could not be started.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BootError {
     /// `cpus` is empty or has more than 65535 entries.
     #[error("the number of shards must be between 1 and 65535, not {0}")]
     ShardCount(usize),
-    /// The simulated engine has no threads to start.
-    #[error("the simulated engine is started by a simulation, not as a process")]
+    /// [`Engine::Sim`] was passed to [`run`].
+    #[error("the simulated engine can only be started by a simulation")]
     SimEngine,
-    /// The kernel does not say which processors there are.
-    #[error("the processors that this process may use cannot be read: {0}")]
+    /// The process's CPU affinity could not be read.
+    #[error("cannot read the CPU affinity of this process: {0}")]
     Cpus(#[source] io::Error),
-    /// A shard is to run on a processor that this process may not use.
-    #[error("this process may not use processor {cpu}, only {usable:?}")]
+    /// A configured CPU is not available to this process.
+    #[error("CPU {cpu} is not available to this process; available CPUs: {usable:?}")]
     NoSuchCpu {
-        /// The one asked for.
+        /// The configured CPU.
         cpu: usize,
-        /// Those it may use.
+        /// The CPUs available to this process.
         usable: Vec<usize>,
     },
-    /// The kernel has no io_uring (ENOSYS).
-    #[error("this kernel has no io_uring: Linux 5.8 or newer, built with it, is needed")]
+    /// The kernel does not support io_uring (ENOSYS).
+    #[error("this kernel does not support io_uring: Linux 5.8 or newer, built with io_uring, is required")]
     NoIoUring,
-    /// A filter keeps io_uring from this process.
+    /// A seccomp filter blocks io_uring.
     #[error(
-        "a seccomp filter forbids io_uring to this process, as the default profile of containers \
-         does"
+        "a seccomp filter forbids io_uring (container runtimes do this by default)"
     )]
     IoUringForbidden,
-    /// The system's administrator has switched it off.
+    /// io_uring is disabled by a sysctl.
     #[error(
-        "the sysctl kernel.io_uring_disabled is {value}, which forbids io_uring to this process"
+        "the sysctl kernel.io_uring_disabled is {value}, which disables io_uring for this process"
     )]
     IoUringDisabled {
-        /// 1: for those without a privilege; 2: for all.
+        /// The sysctl's value: 1 disables io_uring for unprivileged processes, 2 for all.
         value: String,
     },
-    /// Setting up a ring fails for another reason.
-    #[error("setting up io_uring fails: {0}")]
+    /// io_uring setup failed for another reason.
+    #[error("io_uring setup failed: {0}")]
     IoUringFails(#[source] io::Error),
     /// The kernel lacks operations that the engine uses.
-    #[error("Linux {release} is too old: 5.8 or newer is needed")]
+    #[error("Linux {release} is too old: 5.8 or newer is required")]
     KernelTooOld {
-        /// As `uname -r` says it.
+        /// The kernel release, as printed by `uname -r`.
         release: String,
     },
-    /// The kernel's io_uring lacks what the engine `uring` is built on.
+    /// The kernel's io_uring lacks a feature that the `uring` engine requires.
     #[error(
-        "the engine uring needs {missing}, which Linux {release} does not have: Linux 5.19 or newer \
-         has it (6.1 or newer is better)"
+        "the uring engine requires {missing}, which Linux {release} lacks: use Linux 5.19 or newer \
+         (6.1 or newer recommended)"
     )]
     UringLacks {
-        /// A flag, a feature or an operation.
+        /// The missing flag, feature or opcode.
         missing: &'static str,
-        /// As `uname -r` says it.
+        /// The kernel release, as printed by `uname -r`.
         release: String,
     },
     /// RLIMIT_MEMLOCK is too low and cannot be raised.
     #[error(
-        "the limit of locked memory is {hard_bytes} bytes, and at least {needed_bytes} are \
-         needed: raise RLIMIT_MEMLOCK (ulimit -l, LimitMEMLOCK=, --ulimit memlock=)"
+        "the locked memory limit is {hard_bytes} bytes, but at least {needed_bytes} are \
+         required: raise RLIMIT_MEMLOCK (ulimit -l, LimitMEMLOCK=, --ulimit memlock=)"
     )]
     LockedMemory {
         /// The hard limit.
         hard_bytes: u64,
-        /// The least that will do.
+        /// The minimum required limit.
         needed_bytes: u64,
     },
-    /// RLIMIT_MEMLOCK would do, but this user's processes have used it up (ENOMEM).
+    /// RLIMIT_MEMLOCK is high enough, but this user's processes have exhausted it (ENOMEM).
     #[error(
-        "the locked memory that this user's processes may have together is used up: raise \
+        "this user's processes have exhausted their locked memory limit: raise \
          RLIMIT_MEMLOCK (ulimit -l, LimitMEMLOCK=, --ulimit memlock=)"
     )]
     LockedMemoryUsedUp,
-    /// A probe directory is missing, or no file can be made in it.
+    /// A probe directory is missing, or a file cannot be created in it.
     #[error("the directory {} cannot be used: {source}", dir.display())]
     Directory {
         /// The directory.
         dir: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The file system has no direct I/O.
+    /// The file system does not support direct I/O.
     #[error(
-        "the file system of {} has no direct I/O (O_DIRECT), without which nothing written \
-         there is known to be on the disk",
+        "the file system of {} does not support direct I/O (O_DIRECT), which is required \
+         for durable writes",
         dir.display()
     )]
     NoDirectIo {
@@ -193,20 +191,20 @@ pub enum BootError {
         dir: PathBuf,
     },
     /// A thread could not be started.
-    #[error("a thread could not be started: {0}")]
+    #[error("failed to start a shard thread: {0}")]
     Thread(#[source] io::Error),
     /// An executor could not be started.
-    #[error("the executor of {shard} could not be started: {message}")]
+    #[error("failed to start the executor of {shard}: {message}")]
     Executor {
-        /// Whose.
+        /// The shard that failed.
         shard: ShardId,
-        /// What it said.
+        /// The executor's error message.
         message: String,
     },
 }
 
 impl BootError {
-    /// What would allow the io_uring that this is about, with the command if there is one.
+    /// Returns advice on how to make io_uring available, including the command if there is one.
     pub fn remedy(&self) -> &'static str {
         match self {
             BootError::IoUringForbidden => {
@@ -224,7 +222,7 @@ impl BootError {
         }
     }
 
-    /// Whether another engine may start where this one does not.
+    /// Returns whether the error is specific to one engine, so that another engine may still start.
     fn is_of_the_engine(&self) -> bool {
         match self {
             BootError::NoIoUring
@@ -247,17 +245,17 @@ impl BootError {
     }
 }
 
-/// A shard ended by a panic of its main future, or never came up.
+/// The error for a shard whose main future panicked, or that never started.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{shard} failed: {message}")]
 pub struct ShardPanicked {
-    /// Which one.
+    /// The shard that failed.
     pub shard: ShardId,
-    /// The panic's message.
+    /// The panic message.
     pub message: String,
 }
 
-/// The running shards.
+/// A handle to the running shards.
 #[derive(Debug)]
 pub struct Running {
     inner: threads::Running,
@@ -266,28 +264,28 @@ pub struct Running {
 }
 
 impl Running {
-    /// What the shards run on.
+    /// Returns the engine in use.
     pub fn engine(&self) -> Engine {
         self.engine
     }
 
-    /// Why it is not the best of [`Engine::REAL`], where nobody chose it.
+    /// Returns why the preferred engine could not start, if automatic selection fell back to another.
     pub fn passed_over(&self) -> Option<&BootError> {
         self.passed_over.as_ref()
     }
 
-    /// What the shards count by name, readable on any thread and after they have ended.
+    /// Returns the shards' counters, which any thread may read, even after the shards exit.
     pub fn counters(&self) -> Counters {
         self.inner.figures.counters.clone()
     }
 
-    /// All that the shards write down, readable as the counters are.
+    /// Returns all of the shards' metrics, which any thread may read, even after the shards exit.
     pub fn figures(&self) -> Figures {
         self.inner.figures.clone()
     }
 
-    /// Waits for `main` to end on every shard. Returns at the first one that panics, while the
-    /// others may still run: what is left is to end the process.
+    /// Waits for `main` to finish on every shard. Returns as soon as one shard panics; the others may still be running,
+    /// so the caller should exit the process.
     pub fn join(self) -> Result<(), ShardPanicked> {
         self.inner.join()
     }
@@ -295,7 +293,7 @@ impl Running {
 
 /// Starts one pinned executor for each of `cfg.cpus` and runs `main` on each.
 ///
-/// Returns when all of them stand, or why they cannot; nothing is left running or altered then.
+/// Returns once all executors are ready. On error, nothing is left running and nothing has been modified.
 pub fn run<F, Fut>(cfg: RunConfig, main: F) -> Result<Running, BootError>
 where
     F: Fn(ShardId) -> Fut + Send + Sync + 'static,
@@ -312,7 +310,8 @@ where
     };
     let mut passed_over = None;
     for &engine in candidates {
-        // It helps only where `uring` lacks something: what else keeps one from io_uring keeps both.
+        // glommio helps only if the kernel lacks a feature that `uring` needs. Any other io_uring failure affects both
+        // engines.
         let is_kept_too = |why: &BootError| !matches!(why, BootError::UringLacks { .. });
         if engine == Engine::Glommio && passed_over.as_ref().is_some_and(is_kept_too) {
             continue;
@@ -332,7 +331,7 @@ where
             Err(error) => return Err(error),
         }
     }
-    unreachable!("the last candidate starts, or says why not")
+    unreachable!("the last engine either starts or returns an error")
 }
 
 fn start(engine: Engine, cfg: &RunConfig, main: &Main) -> Result<threads::Running, BootError> {

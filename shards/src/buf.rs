@@ -1,16 +1,14 @@
-//! Buffers that direct I/O can use.
+//! Aligned buffers for direct I/O.
 //!
-//! A [`DmaBuf`] is filled by one owner, then frozen to a [`SharedBuf`], which files write from
-//! and the network sends slices of, without a copy.
+//! One owner fills a [`DmaBuf`] and then freezes it into a [`SharedBuf`], which can be written to files and sent over
+//! the network without copying.
 //!
 //! Invariants:
-//! - the memory comes from the process's allocator, never from a ring's registered memory, so
-//!   it may be read on any thread;
-//! - our own engines hold a clone of the [`SharedBuf`] while they write from it;
-//! - glommio counts the references of a write in flight without atomics (`Rc`). So every clone
-//!   of that `Rc` lives on the shard that froze the buffer, its home, and the last one is
-//!   dropped there: a `SharedBuf` whose last reference goes away elsewhere sends its memory
-//!   home (see [`home`]).
+//! - The memory comes from the process's allocator, never from io_uring registered memory, so any thread may read it.
+//! - The native engines hold a clone of the [`SharedBuf`] while a write from it is in flight.
+//! - glommio tracks in-flight writes with a non-atomic `Rc`. So every clone of that `Rc` must stay on the shard that
+//!   froze the buffer (its owner), and be dropped there. If the last `SharedBuf` is dropped on another thread, the
+//!   memory goes on the owner's remote-free list (see [`Home`](home::Home)).
 
 use std::fmt;
 use std::ops::{Deref, DerefMut};
@@ -31,28 +29,27 @@ use home::{HomeRef, Payload};
 pub use pack::{Pack, Packed};
 pub use spares::Spares;
 
-/// The unit of direct I/O: positions and lengths of file operations are multiples of it.
+/// The direct I/O block size. File positions and lengths must be multiples of it.
 pub const BLOCK_BYTES: usize = 4096;
 
-/// What a [`DmaBuf`] of so many bytes takes of the process's memory, at 128 KiB and more: its
-/// alignment costs a block. A smaller one may take twice its size when many come and go, and one
-/// below 16 KiB three times: see [`Pack`].
+/// Returns the process memory used by a [`DmaBuf`] of `len` bytes, including one block for alignment. Accurate from 128
+/// KiB up. With heavy churn, fragmentation can make a smaller buffer cost twice its size, or three times below 16 KiB;
+/// see [`Pack`].
 #[must_use]
 pub const fn footprint(len: usize) -> usize {
     len + BLOCK_BYTES
 }
 
-/// A buffer with one owner, aligned to [`BLOCK_BYTES`], all of it initialised.
+/// A uniquely owned, fully initialized buffer aligned to [`BLOCK_BYTES`].
 pub struct DmaBuf {
     buffer: DmaBuffer,
 }
 
 impl DmaBuf {
-    /// A buffer of `len` zeros. To be written to a file, `len` must be a multiple of
-    /// [`BLOCK_BYTES`].
+    /// Allocates a zeroed buffer of `len` bytes. To be written to a file, `len` must be a multiple of [`BLOCK_BYTES`].
     ///
     /// # Panics
-    /// When `len` is 0, or there is no memory.
+    /// If `len` is 0 or allocation fails.
     pub fn zeroed(len: usize) -> DmaBuf {
         assert!(len > 0, "a buffer has at least one byte");
         let mut buffer = glommio::allocate_dma_buffer_global(len);
@@ -63,11 +60,11 @@ impl DmaBuf {
         DmaBuf { buffer }
     }
 
-    /// A buffer of `len` bytes: `head` zeros, the pieces one after the other, and zeros behind them.
-    /// For what is filled wholly this is quicker than [`DmaBuf::zeroed`].
+    /// Allocates a buffer of `len` bytes that contains `head` zeros, the concatenated `pieces`, and zero padding.
+    /// Faster than [`DmaBuf::zeroed`] when the pieces fill most of the buffer.
     ///
     /// # Panics
-    /// When they are more than `len`, `len` is 0, or there is no memory.
+    /// If the contents exceed `len`, `len` is 0, or allocation fails.
     pub fn gathered<'a>(
         len: usize,
         head: usize,
@@ -78,20 +75,20 @@ impl DmaBuf {
         assert_eq!(buffer.len(), len);
         let begin = buffer.as_mut_ptr();
         let zero = |from: usize, upto: usize| {
-            assert!(from <= upto && upto <= len, "it all fits");
-            // SAFETY: the buffer holds `len` bytes from `begin`, so `from` lies in it.
+            assert!(from <= upto && upto <= len, "contents must fit in the buffer");
+            // SAFETY: the buffer holds `len` bytes from `begin`, and `from <= len`.
             let at = unsafe { begin.add(from) };
-            // SAFETY: from there to `upto` it is ours alone. No slice of it exists before all is set.
+            // SAFETY: the range `from..upto` is exclusively ours. No slice of the buffer exists until all of it is
+            // initialized.
             unsafe { std::ptr::write_bytes(at, 0, upto - from) };
         };
         zero(0, head);
         let mut filled = head;
         for piece in pieces {
-            assert!(piece.len() <= len - filled, "it all fits");
-            // SAFETY: as above: `filled` is at most `len`.
+            assert!(piece.len() <= len - filled, "contents must fit in the buffer");
+            // SAFETY: the buffer holds `len` bytes from `begin`, and `filled <= len`.
             let at = unsafe { begin.add(filled) };
-            // SAFETY: there is room for the piece, as was just asserted, and it lies elsewhere: nobody
-            // else has this memory.
+            // SAFETY: the piece fits, as just asserted, and cannot overlap the newly allocated buffer.
             unsafe { std::ptr::copy_nonoverlapping(piece.as_ptr(), at, piece.len()) };
             filled += piece.len();
         }
@@ -99,13 +96,13 @@ impl DmaBuf {
         DmaBuf { buffer }
     }
 
-    /// What has been read into the first `len` bytes of `buffer`; None if that is nothing.
+    /// Wraps the first `len` bytes of `buffer`, which a read has filled. Returns `None` if `len` is 0.
     pub(crate) fn filled(mut buffer: DmaBuffer, len: usize) -> Option<DmaBuf> {
         buffer.trim_to_size(len);
         (len > 0).then_some(DmaBuf { buffer })
     }
 
-    /// Ends changes; what follows is shared and sent without a copy.
+    /// Makes the buffer immutable, so that it can be shared and sent without copying.
     pub fn freeze(self) -> SharedBuf {
         let data = NonNull::from(self.buffer.as_bytes());
         let home = HomeRef::current();
@@ -140,9 +137,8 @@ impl fmt::Debug for DmaBuf {
     }
 }
 
-/// The memory that `bytes` keep alive, as its address and length, if it is a buffer of this
-/// shard: frozen here, or read from a file here, or a chunk of a [`Pack`] of this shard's. A slice of
-/// one keeps all of it.
+/// Returns the address and length of the allocation that contains `bytes`, if it belongs to this shard: a buffer frozen
+/// or read here, or a chunk of a [`Pack`]. Any slice keeps the whole allocation alive.
 pub fn allocation_of(bytes: &[u8]) -> Option<(usize, usize)> {
     match HomeRef::current() {
         HomeRef::Shard(home) => home.allocation_of(bytes),
@@ -150,54 +146,52 @@ pub fn allocation_of(bytes: &[u8]) -> Option<(usize, usize)> {
     }
 }
 
-/// A frozen buffer. Clones, and the [`Bytes`] taken from it, share the memory; it is free when
-/// the last of them is gone, on whichever shard.
+/// An immutable, reference-counted buffer. Clones and the [`Bytes`] taken from it share the memory, which is freed when
+/// the last one is dropped, on any shard.
 #[derive(Clone)]
 pub struct SharedBuf {
     inner: Arc<Frozen>,
 }
 
 struct Frozen {
-    /// The bytes of `buffer`, which nobody changes any more.
+    /// The now immutable contents of `buffer`.
     data: NonNull<[u8]>,
-    /// Some until dropped. Touched on the home shard only, except as `home` allows.
+    /// `Some` until dropped. Accessed only on the owning shard, except to pass it to `home`.
     buffer: Option<Rc<DmaBuffer>>,
     home: HomeRef,
 }
 
-// SAFETY: `data` is memory of the process's allocator that nobody writes any more, so it may be
-// read from any thread. `buffer` is used only by `write_source`, which checks
-// that it runs at home, and by `drop`, which hands it home from elsewhere.
+// SAFETY: `data` is immutable heap memory, so any thread may read it. `buffer` is used only by `write_source`, which
+// asserts that it runs on the owning shard, and by `drop`, which sends it to the owning shard.
 unsafe impl Send for Frozen {}
-// SAFETY: as for Send: `&Frozen` gives nothing but reads of `data`, and `buffer` at home.
+// SAFETY: as for `Send`: `&Frozen` only allows reading `data`, and using `buffer` on the owning shard.
 unsafe impl Sync for Frozen {}
 
 impl SharedBuf {
-    /// The whole buffer, without a copy.
+    /// Returns the whole buffer as [`Bytes`], without copying.
     pub fn bytes(&self) -> Bytes {
         Bytes::from_owner(self.clone())
     }
 
-    /// The length in bytes.
+    /// Returns the length in bytes.
     #[allow(clippy::len_without_is_empty, reason = "never empty")]
     pub fn len(&self) -> usize {
         self.inner.data.len()
     }
 
-    /// How many references there are: clones and the [`Bytes`] made by each call of `bytes`
-    /// (slices of one `Bytes` count once).
+    /// Returns the reference count: clones, plus one for each call of `bytes`. Slices of one `Bytes` count once.
     pub fn strong_refs(&self) -> usize {
         Arc::strong_count(&self.inner)
     }
 
-    /// What glommio writes from.
+    /// Returns the buffer for glommio to write from.
     ///
     /// # Panics
-    /// Away from the shard that froze the buffer.
+    /// If not called on the shard that froze the buffer.
     pub(crate) fn write_source(&self) -> Rc<DmaBuffer> {
         assert!(
             self.inner.home.is_this_shard(),
-            "a buffer is written by the shard that froze it"
+            "a buffer must be written by the shard that froze it"
         );
         Rc::clone(self.inner.buffer.as_ref().expect("Some until dropped"))
     }
@@ -205,8 +199,8 @@ impl SharedBuf {
 
 impl AsRef<[u8]> for SharedBuf {
     fn as_ref(&self) -> &[u8] {
-        // SAFETY: `data` points at the bytes of `buffer`, which `self` keeps alive and which
-        // nobody changes while a reference exists.
+        // SAFETY: `data` points to the bytes of `buffer`, which `self` keeps alive and which are not modified while a
+        // reference exists.
         unsafe { self.inner.data.as_ref() }
     }
 }

@@ -1,8 +1,7 @@
-//! The current shard: who it is, its engine and its counters.
+//! The current shard's context: its id, engine and metrics.
 //!
-//! Owns the one thread-local of the code base. Invariant: it is set exactly while code of that
-//! shard runs, so nothing reached through it is ever seen by another shard. It must not know
-//! what any engine does with it.
+//! The context is a thread-local. Invariant: it is set exactly while that shard's code runs, so no other shard ever
+//! sees anything reached through it. This module is independent of the engines' internals.
 
 use std::cell::{Cell, RefCell};
 use std::fmt;
@@ -13,7 +12,7 @@ use crate::engine::EngineHandle;
 use crate::figures::Figures;
 use crate::io_class::ClassBudget;
 
-/// A shard of this process: one core, its executor and all it owns. Counted from 0.
+/// The zero-based id of a shard. A shard is one core's executor and the state it owns.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ShardId(pub u16);
 
@@ -23,21 +22,21 @@ impl fmt::Display for ShardId {
     }
 }
 
-/// All that the free functions need to know of the shard they run on.
+/// The per-shard state behind this crate's free functions.
 pub(crate) struct ShardContext {
     pub(crate) id: ShardId,
     pub(crate) shard_count: u16,
     pub(crate) engine: EngineHandle,
     /// In-flight limits and counters for each class of file operation.
     pub(crate) io: ClassBudget,
-    /// Panics caught at a spawn since the shard began.
+    /// Number of task panics caught since the shard started.
     pub(crate) caught_panics: Cell<u64>,
-    /// What all the process's shards write down.
+    /// The metrics of all shards in the process.
     pub(crate) figures: Figures,
 }
 
 impl ShardContext {
-    /// What an engine builds for each shard that it starts.
+    /// Creates the context for a shard that an engine is starting.
     pub(crate) fn new(
         id: ShardId,
         shard_count: u16,
@@ -57,12 +56,13 @@ impl ShardContext {
 }
 
 thread_local! {
-    // Without a destructor, which each use would have to ask about: the guards leave nothing in it.
+    // `ManuallyDrop` avoids a destructor, whose state every access would have to check. The guards always leave the
+    // slot empty.
     static CURRENT: ManuallyDrop<RefCell<Option<Rc<ShardContext>>>> =
         const { ManuallyDrop::new(RefCell::new(None)) };
 }
 
-/// Makes `context` current until the guard is dropped, then what was current before.
+/// Makes `context` current until the guard is dropped, which restores the previous context.
 #[must_use = "the context is left when the guard is dropped"]
 pub(crate) fn enter(context: Rc<ShardContext>) -> ContextGuard {
     ContextGuard {
@@ -70,7 +70,7 @@ pub(crate) fn enter(context: Rc<ShardContext>) -> ContextGuard {
     }
 }
 
-/// Undoes one [`enter`].
+/// A guard that restores the previous context when dropped. Returned by [`enter`].
 pub(crate) struct ContextGuard {
     before: Option<Rc<ShardContext>>,
 }
@@ -91,7 +91,7 @@ pub(crate) fn with<R>(f: impl FnOnce(&Rc<ShardContext>) -> R) -> R {
         let current = current.borrow();
         f(current
             .as_ref()
-            .expect("called outside a shard: no executor of ours runs this code"))
+            .expect("called outside a shard: this function requires a shard's executor"))
     })
 }
 
@@ -104,27 +104,27 @@ pub(crate) fn with_current(f: impl FnOnce(&ShardContext)) {
     });
 }
 
-/// The current shard's context, to hold across an await.
+/// Returns the current shard's context as an `Rc` that can be held across an await.
 pub(crate) fn current() -> Rc<ShardContext> {
     with(Rc::clone)
 }
 
-/// The current shard's context, or None outside a shard.
+/// Returns the current shard's context, or `None` outside a shard.
 pub(crate) fn try_current() -> Option<Rc<ShardContext>> {
     CURRENT.with(|current| current.try_borrow().ok().and_then(|c| c.clone()))
 }
 
-/// Whether this code runs on a shard, so that the free functions may be used.
+/// Returns whether the caller runs on a shard, where this crate's free functions may be used.
 pub fn in_shard() -> bool {
     try_current().is_some()
 }
 
-/// The shard this code runs on. Panics outside one.
+/// Returns the current shard's id. Panics outside a shard.
 pub fn shard() -> ShardId {
     with(|context| context.id)
 }
 
-/// How many shards the process has. Panics outside a shard.
+/// Returns the number of shards in the process. Panics outside a shard.
 pub fn shard_count() -> u16 {
     with(|context| context.shard_count)
 }

@@ -1,10 +1,9 @@
-//! What is counted by name: pushbacks, faults, and the commits they are seen beside.
+//! Named event counters: backpressure, errors and WAL activity.
 //!
-//! Owns the names and one row of cells for each shard of a process. Counting costs one plain add:
-//! a cell has one writer, its shard, and any thread may read it. Must not know what a name stands
-//! for: whoever pushes back counts, in the place that decides it.
+//! Each shard has one row of cells. Only that shard writes them, so counting is one plain add, and any thread may read
+//! them. This module only defines the names; each event is counted by the code that decides it.
 //!
-//! Invariant: a counter never falls while its process lives.
+//! Invariant: a counter never decreases during the life of the process.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,24 +13,24 @@ use crate::context::{self, ShardId};
 
 macro_rules! counters {
     ($($(#[doc = $doc:literal])+ $variant:ident => $name:literal,)+) => {
-        /// Something that is counted. The set is fixed: no name comes from a client.
+        /// A counted event. The set is fixed, so clients cannot create new metric names.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
         pub enum Counter {
             $($(#[doc = $doc])+ $variant,)+
         }
 
         impl Counter {
-            /// All of them, in the order in which they are shown.
+            /// All counters, in display order.
             pub const ALL: &'static [Counter] = &[$(Counter::$variant,)+];
 
-            /// The name in metrics.
+            /// Returns the counter's name in metrics.
             pub const fn name(self) -> &'static str {
                 match self {
                     $(Counter::$variant => $name,)+
                 }
             }
 
-            /// What it is, in a sentence.
+            /// Returns the metric's help text.
             pub const fn help(self) -> &'static str {
                 match self {
                     $(Counter::$variant => concat!($($doc),+).trim_ascii_start(),)+
@@ -42,87 +41,83 @@ macro_rules! counters {
 }
 
 counters! {
-    /// Commits that were written to a log.
-    Commits => "commits",
-    /// Syncs of a log.
-    Flushes => "flushes",
-    /// A shard entered the kernel to give it operations, to look, or to sleep (glommio does not
-    /// tell).
-    KernelEnters => "kernel_enters",
-    /// A task held its shard's loop for too long by one poll.
-    LoopStalls => "loop_stalls",
-    /// A task ended by a panic, which was caught.
+    /// Batches written to the WAL.
+    Commits => "wal_writes",
+    /// Fsyncs of the WAL.
+    Flushes => "wal_fsyncs",
+    /// Event loop system calls to submit I/O, poll for it or sleep. Not reported by the glommio engine.
+    KernelEnters => "reactor_syscalls",
+    /// Task polls that blocked the shard's event loop for more than 10 ms.
+    LoopStalls => "reactor_stalls",
+    /// Task panics that were caught.
     TaskPanics => "task_panics",
-    /// An append waited for room in the log.
-    WaitsForWalRoom => "waits_for_wal_room",
-    /// A commit waited until a file of the log was freed or ready.
-    WaitsForWalFile => "waits_for_wal_file",
-    /// A log was compacted.
+    /// Appends that waited for WAL capacity.
+    WaitsForWalRoom => "backpressure_waits_wal_space",
+    /// WAL writes that waited for a WAL file to be freed or prepared.
+    WaitsForWalFile => "backpressure_waits_wal_file",
+    /// Log compaction runs.
     Compactions => "compactions",
-    /// A fetch was answered at once, as the memory of those that wait for records was full.
-    FetchesNotParked => "fetches_not_parked",
-    /// A request waited for the shard's request memory.
-    WaitsForRequestMemory => "waits_for_request_memory",
-    /// A connection with something to do waited while others were served, and the shard looked at its
-    /// sockets and files in between.
-    WaitsForTurn => "waits_for_turn",
-    /// A produce waited: its connection has as much in flight as it may.
-    WaitsForInFlight => "waits_for_in_flight",
-    /// A reply waited for, or was cut by, the shard's reply memory.
-    WaitsForReplyMemory => "waits_for_reply_memory",
-    /// A produce was refused, as the disk is nearly full.
-    RefusedDiskFull => "refused_disk_full",
-    /// A group, a member, an offset or a transactional id was refused: the coordinators of the shard have as many
-    /// as they may.
-    RefusedCoordinatorMemory => "refused_coordinator_memory",
-    /// The log of a coordinator could not be read: it serves nothing until it can.
-    FailedCoordinatorLoads => "failed_coordinator_loads",
-    /// A connection was refused: as many as may be are open.
-    RefusedConnections => "refused_connections",
-    /// A connection was refused: its address has as many as it may.
-    RefusedConnectionsOfAddress => "refused_connections_of_address",
-    /// A connection was closed: it was idle for too long.
-    ClosedIdle => "closed_idle",
-    /// A connection was closed: its peer does not take what it asked for.
-    ClosedSlowReader => "closed_slow_reader",
-    /// A connection was closed: its peer does not send the rest of a frame.
-    ClosedSlowSender => "closed_slow_sender",
-    /// A connection was closed: its peer stood still, and others waited for the request memory
-    /// that it held.
-    ClosedRequestMemory => "closed_request_memory",
-    /// A connection was closed: its peer stood still, and others waited for the reply memory
-    /// that it held.
-    ClosedReplyMemory => "closed_reply_memory",
-    /// A connection was closed: its client has not logged in.
-    ClosedSlowLogin => "closed_slow_login",
-    /// A connection was encrypted.
-    Handshakes => "handshakes",
-    /// A connection that was to be encrypted was not.
-    FailedHandshakes => "failed_handshakes",
-    /// A client has logged in.
-    Logins => "logins",
-    /// A login has failed.
-    FailedLogins => "failed_logins",
-    /// A request was refused something: its user may not do that.
-    Denials => "denials",
-    /// An answer held its client up: a quota was used up.
-    Throttled => "throttled",
-    /// The audit log has dropped an event: its category was over its limit, or the write failed.
-    AuditDropped => "audit_dropped",
-    /// A connection was closed: it sent what is no request, or one that is too large.
-    ClosedBadRequest => "closed_bad_request",
-    /// A response exceeded the memory limit for one response: it was cut short, or its connection was closed.
+    /// Fetch requests that returned without waiting because the memory for delayed fetches was full.
+    FetchesNotParked => "delayed_fetches_skipped",
+    /// Requests that waited for the shard's request memory.
+    WaitsForRequestMemory => "backpressure_waits_request_memory",
+    /// Times that a ready connection task waited more than 250 microseconds for the scheduler to run it.
+    WaitsForTurn => "scheduler_delays",
+    /// Produce requests that waited because their connection was at its in-flight limit.
+    WaitsForInFlight => "backpressure_waits_in_flight",
+    /// Responses that waited for, or were shortened by, the shard's response memory limit.
+    WaitsForReplyMemory => "backpressure_waits_response_memory",
+    /// Produce requests rejected because the disk is nearly full.
+    RefusedDiskFull => "requests_rejected_disk_full",
+    /// Groups, members, offsets or transactional ids rejected because the shard's coordinators are at their memory
+    /// limit.
+    RefusedCoordinatorMemory => "requests_rejected_coordinator_memory",
+    /// Failures to load a coordinator's log. The coordinator is unavailable until a load succeeds.
+    FailedCoordinatorLoads => "coordinator_load_failures",
+    /// Connections rejected because the connection limit was reached.
+    RefusedConnections => "connections_rejected_max_connections",
+    /// Connections rejected because the limit for their IP address was reached.
+    RefusedConnectionsOfAddress => "connections_rejected_max_connections_per_ip",
+    /// Connections closed after the idle timeout.
+    ClosedIdle => "connections_closed_idle",
+    /// Connections closed because the client stopped reading responses.
+    ClosedSlowReader => "connections_closed_slow_reader",
+    /// Connections closed because the client did not finish sending a request.
+    ClosedSlowSender => "connections_closed_slow_sender",
+    /// Stalled connections closed because others were waiting for the request memory that they held.
+    ClosedRequestMemory => "connections_closed_request_memory",
+    /// Stalled connections closed because others were waiting for the response memory that they held.
+    ClosedReplyMemory => "connections_closed_response_memory",
+    /// Connections closed because the client did not authenticate in time.
+    ClosedSlowLogin => "connections_closed_authentication_timeout",
+    /// Successful TLS handshakes.
+    Handshakes => "tls_handshakes_success",
+    /// Failed TLS handshakes.
+    FailedHandshakes => "tls_handshakes_failure",
+    /// Successful authentications.
+    Logins => "authentications_success",
+    /// Failed authentications.
+    FailedLogins => "authentications_failure",
+    /// Operations denied by the authorizer.
+    Denials => "authorization_denied",
+    /// Responses that throttled the client because it exceeded a quota.
+    Throttled => "throttled_responses",
+    /// Audit events dropped because their category exceeded its limit or the write failed.
+    AuditDropped => "audit_events_dropped",
+    /// Connections closed because of a malformed or oversized request.
+    ClosedBadRequest => "connections_closed_bad_request",
+    /// Responses over the per-response memory limit. Each was shortened, or its connection was closed.
     ResponsesTooLarge => "responses_too_large",
-    /// A request for what another shard owns went there: a client's, for records, offsets or
-    /// groups. Metadata and what only follows from such a request are not counted.
-    MeshRequests => "mesh_requests",
-    /// A partition went out of service.
+    /// Client requests for records, offsets or groups that were forwarded to another shard. Excludes metadata and
+    /// follow-up messages.
+    MeshRequests => "cross_shard_requests",
+    /// Partitions taken offline because of corruption.
     CorruptPartitions => "corrupt_partitions",
 }
 
 const COUNTERS: usize = Counter::ALL.len();
 
-/// One shard's cells, away from other shards' cache lines.
+/// One shard's counters, on their own cache lines.
 #[repr(align(128))]
 struct Row([AtomicU64; COUNTERS]);
 
@@ -136,31 +131,31 @@ impl Row {
     }
 }
 
-/// The counters of all shards of a process. Clones are the same cells; readable on any thread.
+/// The counters of all shards in a process. Clones share the counters, and any thread may read them.
 #[derive(Clone)]
 pub struct Counters {
     rows: Arc<[Row]>,
 }
 
 impl Counters {
-    /// All zero, for a process of that many shards.
+    /// Creates zeroed counters for `shards` shards.
     pub(crate) fn new(shards: u16) -> Counters {
         Counters {
             rows: (0..shards).map(|_| Row::new()).collect(),
         }
     }
 
-    /// For the cell's own shard only.
+    /// Adds `count` to a counter. Only `shard` itself may call this.
     pub(crate) fn add(&self, shard: ShardId, counter: Counter, count: u64) {
         let cell = self.rows[usize::from(shard.0)].cell(counter);
-        // One writer, so nothing is lost between the two.
+        // There is a single writer, so a separate load and store cannot lose an update.
         cell.store(
             cell.load(Ordering::Relaxed).wrapping_add(count),
             Ordering::Relaxed,
         );
     }
 
-    /// How often it has happened on that shard.
+    /// Returns a counter's value on one shard.
     ///
     /// # Panics
     /// If the process has no such shard.
@@ -170,13 +165,13 @@ impl Counters {
             .load(Ordering::Relaxed)
     }
 
-    /// How often it has happened on all shards.
+    /// Returns a counter's sum over all shards.
     pub fn total(&self, counter: Counter) -> u64 {
         let cells = self.rows.iter().map(|row| row.cell(counter));
         cells.map(|cell| cell.load(Ordering::Relaxed)).sum()
     }
 
-    /// Those that have happened, summed over the shards.
+    /// Returns the nonzero counters, summed over all shards.
     pub fn totals(&self) -> impl Iterator<Item = (Counter, u64)> + '_ {
         let all = Counter::ALL.iter();
         all.map(|counter| (*counter, self.total(*counter)))
@@ -184,7 +179,7 @@ impl Counters {
     }
 }
 
-/// One line for each that has happened: its name, then its total over the shards.
+/// Prints one line per nonzero counter: its name and its sum over all shards.
 impl fmt::Display for Counters {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut totals = self.totals().peekable();
@@ -210,17 +205,17 @@ impl fmt::Debug for Counters {
     }
 }
 
-/// Counts one on the current shard. Outside a shard nothing is counted.
+/// Increments a counter on the current shard. Does nothing outside a shard.
 pub fn count(counter: Counter) {
     count_many(counter, 1);
 }
 
-/// Counts `count` on the current shard. Outside a shard nothing is counted.
+/// Adds `count` to a counter on the current shard. Does nothing outside a shard.
 pub fn count_many(counter: Counter, count: u64) {
     context::with_current(|context| context.figures.counters.add(context.id, counter, count));
 }
 
-/// The counters of the process that the current shard belongs to. Panics outside one.
+/// Returns the counters of the current shard's process. Panics outside a shard.
 pub fn counters() -> Counters {
     context::with(|context| context.figures.counters.clone())
 }
@@ -252,7 +247,7 @@ mod tests {
                 u64::from(me.0) * 10
             );
             assert_eq!(counters.total(Counter::WaitsForWalRoom), 3);
-            assert_eq!(counters.to_string(), "commits 30\nwaits_for_wal_room 3");
+            assert_eq!(counters.to_string(), "wal_writes 30\nbackpressure_waits_wal_space 3");
         });
         simulation.run(crate::sleep(std::time::Duration::from_secs(2)));
         assert_eq!(Counters::new(1).to_string(), "nothing");

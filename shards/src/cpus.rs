@@ -1,14 +1,13 @@
-//! Which processors this process may use, and how many shards that is worth.
+//! Determines the available CPUs and the default shard count.
 //!
-//! The kernel keeps a process's affinity within its cgroup's cpuset, so the affinity says it
-//! all. What a CPU quota pays for is another matter: it bounds the default only, as a user may
-//! want more shards than that, to be throttled together.
+//! The kernel keeps a process's affinity within its cgroup's cpuset, so reading the affinity is enough. A CPU quota
+//! limits only the default shard count, because a user may want more shards and accept the throttling.
 
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The processors this process may run on, ascending: its affinity within its cgroup's cpuset.
+/// Returns the CPUs that this process may run on, in ascending order.
 pub fn usable_cpus() -> io::Result<Vec<usize>> {
     let affinity = rustix::thread::sched_getaffinity(None)?;
     Ok((0..rustix::thread::CpuSet::MAX_CPU)
@@ -16,7 +15,7 @@ pub fn usable_cpus() -> io::Result<Vec<usize>> {
         .collect())
 }
 
-/// Has the calling thread run on that processor alone.
+/// Pins the calling thread to `cpu`.
 pub(crate) fn pin(cpu: usize) -> io::Result<()> {
     match core_affinity::set_for_current(core_affinity::CoreId { id: cpu }) {
         true => Ok(()),
@@ -24,8 +23,8 @@ pub(crate) fn pin(cpu: usize) -> io::Result<()> {
     }
 }
 
-/// How many shards to start when nobody says: one for each usable processor, but no more than
-/// the whole processors that the cgroup's CPU quota pays for; at least one.
+/// Returns the default shard count: one per available CPU, limited by the cgroup's CPU quota in whole CPUs, and at
+/// least one.
 pub fn default_shards() -> io::Result<u16> {
     let usable = usable_cpus()?.len();
     let paid = quota_cpus(Path::new("/sys/fs/cgroup"), Path::new("/proc/self/cgroup"));
@@ -33,8 +32,8 @@ pub fn default_shards() -> io::Result<u16> {
     Ok(u16::try_from(shards).unwrap_or(u16::MAX))
 }
 
-/// Whole processors that the quota of this process's cgroup, or of one above it, pays for. None
-/// when there is no quota. What cannot be read sets none.
+/// Returns the lowest CPU quota of this process's cgroup and its ancestors, in whole CPUs. Returns `None` if there is
+/// no quota. Unreadable files are ignored.
 fn quota_cpus(root: &Path, proc_cgroup: &Path) -> Option<usize> {
     let membership = fs::read_to_string(proc_cgroup).unwrap_or_default();
     let mut least: Option<usize> = None;
@@ -48,7 +47,7 @@ fn quota_cpus(root: &Path, proc_cgroup: &Path) -> Option<usize> {
     least
 }
 
-/// The directories whose quotas bind a process with this /proc/self/cgroup.
+/// Returns the cgroup directories whose quotas apply, given the contents of /proc/self/cgroup.
 fn cgroup_dirs(root: &Path, membership: &str) -> Vec<PathBuf> {
     let mut dirs = Vec::new();
     for line in membership.lines() {
@@ -59,7 +58,7 @@ fn cgroup_dirs(root: &Path, membership: &str) -> Vec<PathBuf> {
         let mount = if controllers.is_empty() {
             root.to_owned()
         } else if controllers.split(',').any(|name| name == "cpu") {
-            // Mounted under the list of its controllers, mostly with a link for each.
+            // A v1 hierarchy is mounted under its controller list, usually with a symlink for each controller.
             let listed = root.join(controllers);
             if listed.is_dir() {
                 listed
@@ -69,8 +68,8 @@ fn cgroup_dirs(root: &Path, membership: &str) -> Vec<PathBuf> {
         } else {
             continue;
         };
-        // From the group up to the mount. In a container the path may be the host's, and then
-        // only the mount itself is there to be read.
+        // Walk from the cgroup up to the mount point. In a container the path may be the host's, in which case only the
+        // mount point exists.
         let relative = Path::new(path.trim_start_matches('/'));
         for above in relative.ancestors() {
             dirs.push(mount.join(above));
@@ -79,14 +78,14 @@ fn cgroup_dirs(root: &Path, membership: &str) -> Vec<PathBuf> {
     dirs
 }
 
-/// cgroup v2: `cpu.max` is "QUOTA PERIOD" in microseconds, or "max PERIOD".
+/// Reads a cgroup v2 quota. `cpu.max` is "QUOTA PERIOD" in microseconds, or "max PERIOD".
 fn read_v2(dir: &Path) -> Option<usize> {
     let text = fs::read_to_string(dir.join("cpu.max")).ok()?;
     let (quota, period) = text.trim().split_once(' ')?;
     whole_cpus(quota.parse().ok()?, period.parse().ok()?)
 }
 
-/// cgroup v1: the same in two files; -1 is no quota.
+/// Reads a cgroup v1 quota and period from their two files. A quota of -1 means no limit.
 fn read_v1(dir: &Path) -> Option<usize> {
     let read = |name| fs::read_to_string(dir.join(name)).ok();
     let quota = read("cpu.cfs_quota_us")?.trim().parse().ok()?;
@@ -103,7 +102,7 @@ fn whole_cpus(quota_us: u64, period_us: u64) -> Option<usize> {
 mod tests {
     use super::*;
 
-    /// A made-up /sys/fs/cgroup and /proc/self/cgroup.
+    /// A fake /sys/fs/cgroup and /proc/self/cgroup.
     struct Cgroups {
         root: tempfile::TempDir,
     }

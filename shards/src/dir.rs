@@ -1,7 +1,6 @@
-//! Directories and names. None of this blocks the shard's loop.
+//! Directory operations that do not block the shard's event loop.
 //!
-//! Invariant: a change of names (creation, rename, removal) is durable only after [`sync`] of
-//! the directory that holds them.
+//! Invariant: a creation, rename or removal is durable only after a [`sync`] of the containing directory.
 
 use std::io;
 use std::path::Path;
@@ -12,12 +11,12 @@ use crate::context;
 use crate::engine::{EngineHandle, names};
 use crate::sim::engine::dir as sim;
 
-/// A name in a directory.
+/// A directory entry.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Entry {
-    /// The name, without its directory.
+    /// The file name, without the directory.
     pub name: String,
-    /// Whether it is a directory itself.
+    /// Whether the entry is a directory.
     pub is_dir: bool,
 }
 
@@ -32,18 +31,17 @@ macro_rules! dispatch {
     };
 }
 
-/// Makes the directory and those above it that are missing.
+/// Creates the directory and any missing parents.
 pub fn create_all(path: &Path) -> LocalBoxFuture<'_, io::Result<()>> {
     Box::pin(async move { dispatch!(create_all(path)) })
 }
 
-/// What is in the directory, sorted by name. A name that is not UTF-8 is `InvalidData`: none
-/// of ours are.
+/// Lists the directory, sorted by name. Fails with `InvalidData` on a non-UTF-8 name, which Tailwater never creates.
 pub fn list(path: &Path) -> LocalBoxFuture<'_, io::Result<Vec<Entry>>> {
     Box::pin(async move { dispatch!(list(path)) })
 }
 
-/// Gives `from` the name `to`, in place of a file that had it.
+/// Renames `from` to `to`, replacing an existing file.
 pub fn rename<'a>(from: &'a Path, to: &'a Path) -> LocalBoxFuture<'a, io::Result<()>> {
     Box::pin(async move { dispatch!(rename(from, to)) })
 }
@@ -53,32 +51,32 @@ pub fn remove_file(path: &Path) -> LocalBoxFuture<'_, io::Result<()>> {
     Box::pin(async move { dispatch!(remove_file(path)) })
 }
 
-/// Removes the directory if nothing is in it; else `DirectoryNotEmpty`.
+/// Removes an empty directory. Fails with `DirectoryNotEmpty` otherwise.
 pub fn remove_dir(path: &Path) -> LocalBoxFuture<'_, io::Result<()>> {
     Box::pin(async move { dispatch!(remove_dir(path)) })
 }
 
-/// Removes the directory and all in it.
+/// Removes the directory and its contents.
 pub fn remove_dir_all(path: &Path) -> LocalBoxFuture<'_, io::Result<()>> {
     Box::pin(async move { dispatch!(remove_dir_all(path)) })
 }
 
-/// Makes the names in the directory durable (fsync of the directory).
+/// Fsyncs the directory, which makes its entries durable.
 pub fn sync(path: &Path) -> LocalBoxFuture<'_, io::Result<()>> {
     Box::pin(async move { dispatch!(sync(path)) })
 }
 
-/// Whether there is a file or directory of this name.
+/// Returns whether a file or directory exists at `path`.
 pub fn exists(path: &Path) -> LocalBoxFuture<'_, io::Result<bool>> {
     Box::pin(async move { dispatch!(exists(path)) })
 }
 
-/// What tells the file from every other that there is: a copy has another, a renamed one the same.
+/// Returns an id that is unique among existing files. A copy gets a new id; a renamed file keeps its id.
 pub fn identity(path: &Path) -> LocalBoxFuture<'_, io::Result<u128>> {
     Box::pin(async move { dispatch!(identity(path)) })
 }
 
-/// Bytes free to this process, and bytes in all, of the file system that holds `path`.
+/// Returns the bytes available to this process and the total bytes of the file system that holds `path`.
 pub fn free_bytes(path: &Path) -> LocalBoxFuture<'_, io::Result<(u64, u64)>> {
     Box::pin(async move { dispatch!(free_bytes(path)) })
 }

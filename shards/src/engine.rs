@@ -1,30 +1,27 @@
-//! The boundary between the facade and the engines inside it.
+//! The interface between this crate's public API (the facade) and the I/O engines.
 //!
-//! The facade's types are enums over what an engine provides. An engine provides, by these
-//! names (glommio in [`glommio`], our own in [`native`], the simulated one in `crate::sim::engine`):
+//! The public types are enums over the engines' types. Each engine ([`glommio`], [`native`], and the simulator in
+//! `crate::sim::engine`) provides the following under the same names:
 //!
-//! - a shard handle (`Shard`, cheap `Clone`, !Send), kept in [`EngineHandle`] of the shard's
-//!   context, with:
-//!   - `sleep_until(&self, at_nanos: u64) -> Sleep`, a `Future<Output = ()> + Unpin`, which
-//!     forgets its timer when dropped;
-//!   - `spawn<F>(&self, name: &'static str, f: F) -> TaskHandle<F::Output>`: never runs `f`
-//!     before it returns. The facade hands over a future that catches panics itself.
-//!     `TaskHandle<T>` is `Future<Output = T> + Unpin`; dropping it cancels, `detach()` lets go;
-//!   - `wake_after_io`, `may_look_on` and `poll`, see `crate::task`;
-//! - clocks, randomness and `fatal`: [`host`]'s where there is a kernel (under `sim` its own;
-//!   `fatal` ends the simulated process there, by unwinding with `crate::fatal::ProcessEnds`,
-//!   which the facade's spawn lets pass through);
-//! - `file::File` (`Clone`): `open(path, create_new, write)`, `write`, `sync`, `write_durable` (which says when
-//!   the write had ended), `read`, `close`, and a `descriptor` for the rest ([`files`] where there is a kernel).
-//!   Classes, limits and counters are the facade's; alignment has been asserted;
-//! - `dir::*`: the functions of [`crate::dir`] ([`names`] where there is a kernel);
-//! - staging memory ([`mapped`] where there is a kernel, `staging` in `crate::sim::engine`);
-//! - `net::{Listener, Accepted, Stream}`: as the facade's, `Accepted: Send`, closed when dropped; what is
-//!   only asked of a socket, its `descriptor` answers ([`sockets`] where there is a kernel).
+//! - A shard handle (`Shard`: cheap to clone, `!Send`), stored in the context's [`EngineHandle`], with:
+//!   - `sleep_until(&self, at_nanos: u64) -> Sleep`, a `Future<Output = ()> + Unpin` that cancels its timer when
+//!     dropped.
+//!   - `spawn<F>(&self, name: &'static str, f: F) -> TaskHandle<F::Output>`, which never polls `f` before returning.
+//!     The facade passes a future that catches its own panics. `TaskHandle<T>` is `Future<Output = T> + Unpin`;
+//!     dropping it cancels the task, and `detach()` lets the task run on.
+//!   - `wake_after_io`, `may_look_on` and `poll`; see `crate::task`.
+//! - Clocks, randomness and `fatal`. The real engines use [`host`]. The simulator's `fatal` ends the simulated process
+//!   by unwinding with `crate::fatal::ProcessEnds`, which the facade's spawn does not catch.
+//! - `file::File` (`Clone`): `open(path, create_new, write)`, `write`, `sync`, `write_durable` (which reports when the
+//!   write completed), `read`, `close`, and a `descriptor` for the remaining calls (real engines: [`files`]). The
+//!   facade handles I/O classes, limits and counters, and asserts alignment.
+//! - `dir::*`: the functions of [`crate::dir`] (real engines: fs_ops.rs).
+//! - Staging memory (real engines: [`mapped`]; simulator: `staging` in `crate::sim::engine`).
+//! - `net::{Listener, Accepted, Stream}`, which mirror the public types. `Accepted` is `Send` and closes when dropped.
+//!   Socket queries go through `descriptor` (real engines: [`sockets`]).
 //!
-//! An engine makes a `ShardContext` for each of its shards (`ShardContext::new`) and keeps it
-//! entered (`context::enter`) while that shard's code runs, dropping of futures included.
-//! Wakers may be cloned, woken and dropped on any thread.
+//! An engine creates a `ShardContext` for each shard and keeps it entered (`context::enter`) while that shard's code
+//! runs, including while futures are dropped. Wakers may be cloned, woken and dropped on any thread.
 
 pub(crate) mod files;
 pub(crate) mod glommio;
@@ -43,8 +40,7 @@ use std::sync::Arc;
 
 use crate::buf::home::Home;
 
-/// Whom a file may be read by that is made here: the group, and nobody else: records may be
-/// private.
+/// Permissions of new files. Only the owner and the group may read them, because records may be confidential.
 pub(crate) const FILE_MODE: u32 = 0o640;
 
 /// The engine that the current shard runs on.
@@ -55,7 +51,7 @@ pub(crate) enum EngineHandle {
     Sim(crate::sim::engine::Shard),
 }
 
-/// The home of the shard on this thread, if it is one with a kernel.
+/// Returns the current shard's remote-free list, or `None` in the simulator or outside a shard.
 pub(crate) fn current_home() -> Option<Arc<Home>> {
     match &crate::context::try_current()?.engine {
         EngineHandle::Glommio(shard) => Some(Arc::clone(shard.home())),

@@ -1,4 +1,4 @@
-//! What a machine offers, looked at without starting a shard and without altering anything.
+//! Read-only probes of the host's capabilities, which need no running shard.
 
 use std::io;
 use std::path::Path;
@@ -7,16 +7,16 @@ use crate::boot::{BootError, Engine};
 use crate::engine::native::boot::probe_ring;
 use crate::engine::{mapped, memlock, probe};
 
-/// The bytes of a file system.
+/// The size and free space of a file system.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Space {
-    /// All of them.
+    /// The total size in bytes.
     pub total_bytes: u64,
-    /// Those that this process may still take.
+    /// The bytes available to this process.
     pub free_bytes: u64,
 }
 
-/// Whether `engine` would start here with so many shards.
+/// Checks that `engine` would start on this host with `shards` shards.
 pub fn probe_engine(engine: Engine, shards: usize) -> Result<(), BootError> {
     match engine {
         Engine::Glommio => probe::rings(shards),
@@ -26,29 +26,29 @@ pub fn probe_engine(engine: Engine, shards: usize) -> Result<(), BootError> {
     }
 }
 
-/// Whether a file in `dir` can be opened for direct I/O; the file never has a name. `Unsupported` where
-/// that cannot be told without one.
+/// Returns whether `dir` supports direct I/O, using an unnamed file. Fails with `Unsupported` if the file system has no
+/// unnamed files.
 pub fn probe_direct_io(dir: &Path) -> io::Result<bool> {
     probe::unnamed_direct_io(dir)
 }
 
-/// Whether staging memory of so many bytes can ever be made in `dir`; nothing is left there.
+/// Checks that `dir` could hold `bytes` of staging memory. Leaves no files behind.
 ///
 /// # Errors
 /// As [`crate::StagingMemory::create`].
 pub fn probe_staging(dir: &Path, bytes: u64) -> io::Result<()> {
     mapped::probe(dir)?;
-    // What is free does not tell: a killed process may have left its own there. Without a bound the
-    // size is 0.
+    // Compare with the total size, because a killed process may have left its staging files in the free space. An
+    // unlimited file system reports a size of 0.
     let total = space_of(dir)?.total_bytes;
     if total > 0 && total < bytes {
-        let what = format!("it has no {} MiB in all", bytes.div_ceil(1 << 20));
+        let what = format!("its file system is smaller than {} MiB", bytes.div_ceil(1 << 20));
         return Err(io::Error::new(io::ErrorKind::StorageFull, what));
     }
     Ok(())
 }
 
-/// The file system that `path` is on.
+/// Returns the size and free space of the file system that holds `path`.
 pub fn space_of(path: &Path) -> io::Result<Space> {
     let stat = rustix::fs::statvfs(path)?;
     Ok(Space {
@@ -57,7 +57,7 @@ pub fn space_of(path: &Path) -> io::Result<Space> {
     })
 }
 
-/// How much RLIMIT_MEMLOCK has to allow for that many shards.
+/// Returns the RLIMIT_MEMLOCK required for `shards` shards, in bytes.
 pub fn locked_bytes_needed(shards: usize) -> u64 {
     memlock::needed_bytes(shards)
 }
@@ -69,7 +69,7 @@ mod tests {
     #[test]
     fn looking_leaves_nothing_behind() {
         let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
-        // Either is an answer; on FUSE or NFS there is none.
+        // Either result is fine. FUSE and NFS return `Unsupported`.
         match probe_direct_io(dir.path()) {
             Ok(_) => {}
             Err(error) => assert_eq!(error.kind(), io::ErrorKind::Unsupported),

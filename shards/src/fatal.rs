@@ -1,16 +1,16 @@
-//! The end of the process on purpose.
+//! Deliberate process termination.
 //!
-//! Used where going on could lose what was acknowledged: a failed write or sync of the WAL.
+//! Used when continuing could lose acknowledged data, such as after a failed WAL write or fsync.
 
 use std::panic::resume_unwind;
 
 use crate::context;
 use crate::engine::{EngineHandle, host};
 
-/// The payload that unwinds a simulated process to its end. It is not a panic: the catch at
-/// each spawn lets it pass, and only the simulator's loop takes it.
+/// The unwind payload that terminates a simulated process. It is not treated as a panic: task panic handlers rethrow
+/// it, and only the simulator's loop catches it.
 pub(crate) struct ProcessEnds {
-    /// Why, as given to [`fatal`].
+    /// The reason passed to [`fatal`].
     pub(crate) reason: String,
 }
 
@@ -23,9 +23,8 @@ impl ProcessEnds {
     }
 }
 
-/// Says why and ends the process at once, with a non-zero exit code and no clean-up; under
-/// `sim` it ends the simulated process instead. Nothing that was acknowledged depends on
-/// anything that would run after it.
+/// Logs `reason` and exits the process immediately with a nonzero code and no cleanup. In the simulator, terminates the
+/// simulated process instead. No acknowledged data depends on code that would run afterwards.
 pub fn fatal(reason: &str) -> ! {
     let context = context::current();
     match &context.engine {

@@ -1,7 +1,7 @@
-//! What a process's shards write down for whoever watches them: counters, latencies, work.
+//! The metrics that the shards of a process record: counters, latencies and busy time.
 //!
-//! Owns the bundle that each shard is started with. All of it has one writer a cell, the shard,
-//! and is readable on any thread, also after the shards have ended.
+//! Each shard receives this bundle at startup. Every cell is written only by its shard, and any thread may read it,
+//! even after the shards exit.
 
 use crate::acknowledgements::Acknowledgements;
 use crate::boot::Poll;
@@ -11,23 +11,23 @@ use crate::latency::Latencies;
 use crate::slowest::Slowest;
 use crate::work::Work;
 
-/// See the module. Clones are the same figures.
+/// All metrics of a process's shards. Clones share the underlying values.
 #[derive(Clone, Debug)]
 pub struct Figures {
-    /// What is counted by name.
+    /// Named event counters.
     pub counters: Counters,
-    /// How long requests took.
+    /// Request latency histograms.
     pub latencies: Latencies,
-    /// The requests that took longest.
+    /// The slowest recent requests.
     pub slowest: Slowest,
-    /// How long the shards worked.
+    /// Each shard's busy time.
     pub work: Work,
-    /// Durable acknowledgements against a target, if there is one.
+    /// Durable acknowledgements counted against the latency target, if one is set.
     pub acknowledgements: Acknowledgements,
 }
 
 impl Figures {
-    /// All zero, for a process of that many shards.
+    /// Creates zeroed metrics for `shards` shards.
     pub(crate) fn new(shards: u16, poll: Poll) -> Figures {
         Figures {
             counters: Counters::new(shards),
@@ -39,7 +39,7 @@ impl Figures {
     }
 }
 
-/// The figures of the process that the current shard belongs to. Panics outside one.
+/// Returns the metrics of the current shard's process. Panics outside a shard.
 pub fn figures() -> Figures {
     context::with(|context| context.figures.clone())
 }

@@ -1,8 +1,8 @@
-//! Files, read and written past the page cache.
+//! Direct I/O files, which bypass the page cache.
 //!
-//! Owns classes, limits, counters and the checks of alignment; how an operation is done is the
-//! engine's. Invariant: a write is all or an error. What an error means (for the WAL: the end
-//! of the process) is for those above to say.
+//! This module applies I/O classes, limits, counters and alignment checks; the engine performs the operations.
+//! Invariant: a write either completes in full or returns an error. Callers decide how to handle errors (the WAL
+//! terminates the process).
 
 use std::fmt;
 use std::io;
@@ -21,39 +21,37 @@ use crate::io_class::{ClassStats, IoClass};
 use crate::sim::engine::file as sim;
 use crate::time::Instant;
 
-/// How to open a file. It can always be read.
+/// Options for opening a file. Read access is always included.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct OpenOptions {
-    /// Make the file; fails with `AlreadyExists` if there is one. Implies `write`. The
-    /// directory entry is durable only after [`crate::dir::sync`] of its directory.
+    /// Creates the file, or fails with `AlreadyExists`. Implies `write`. The directory entry is durable only after
+    /// [`crate::dir::sync`] of its directory.
     pub create_new: bool,
-    /// Open for writing too.
+    /// Also opens the file for writing.
     pub write: bool,
 }
 
 impl OpenOptions {
-    /// A file that is there, for reading.
+    /// Opens an existing file for reading.
     pub const READ: Self = Self {
         create_new: false,
         write: false,
     };
-    /// A file that is there, for writing too.
+    /// Opens an existing file for reading and writing.
     pub const WRITE: Self = Self {
         create_new: false,
         write: true,
     };
-    /// A new file.
+    /// Creates a new file.
     pub const CREATE: Self = Self {
         create_new: true,
         write: true,
     };
 }
 
-/// An open file of the current shard. Clones share the descriptor, which is closed when the
-/// last one is gone.
+/// An open file on the current shard. Clones share the descriptor, which is closed when the last clone is dropped.
 ///
-/// Operations are unordered among each other, unless one is awaited before the next begins. A
-/// dropped future leaves its operation to happen or not.
+/// Concurrent operations are unordered. If a future is dropped, its operation may or may not take effect.
 #[derive(Clone)]
 pub struct File {
     inner: Inner,
@@ -78,7 +76,7 @@ macro_rules! dispatch {
 }
 
 impl File {
-    /// Opens a file for writing, and makes it if there is none.
+    /// Opens a file for writing, creating it if it does not exist.
     ///
     /// # Errors
     /// As [`File::open`].
@@ -91,7 +89,7 @@ impl File {
         }
     }
 
-    /// Opens or makes the file at `path`.
+    /// Opens or creates the file at `path`.
     pub fn open(path: &Path, options: OpenOptions) -> LocalBoxFuture<'_, io::Result<File>> {
         Box::pin(async move {
             let context = context::current();
@@ -110,14 +108,14 @@ impl File {
         })
     }
 
-    /// Takes the exclusive advisory lock (flock) on this very descriptor, if nobody has it. It
-    /// is held until the descriptor is closed and all that was written through it has landed.
+    /// Tries to take the exclusive advisory lock (flock) on this descriptor. Returns false if another holds it. The
+    /// lock is held until the descriptor is closed and all writes through it have completed.
     pub fn try_lock(&self) -> io::Result<bool> {
         dispatch!(self, file => file.descriptor().try_lock())
     }
 
-    /// Writes the whole buffer at `pos`. Both are multiples of [`BLOCK_BYTES`]. Written is not
-    /// durable.
+    /// Writes the whole buffer at `pos`. The position and length must be multiples of [`BLOCK_BYTES`]. The data is not
+    /// durable until synced.
     pub async fn write(&self, class: IoClass, pos: u64, buf: &SharedBuf) -> io::Result<()> {
         assert_aligned(pos, buf.len());
         let _admitted = self.context.io.admit(class).await;
@@ -126,8 +124,7 @@ impl File {
         result
     }
 
-    /// Makes durable (fdatasync) what had been written before this began: writes still in
-    /// flight now are not covered.
+    /// Makes durable (fdatasync) all writes that completed before this call. Writes still in flight are not covered.
     pub async fn sync(&self, class: IoClass) -> io::Result<()> {
         let _admitted = self.context.io.admit(class).await;
         let result = dispatch!(self, file => file.sync().await);
@@ -135,8 +132,8 @@ impl File {
         result
     }
 
-    /// Writes the whole buffer at `pos` and makes it durable, in the way that the engine does
-    /// best. Covers also what had been written before this began, as [`File::sync`] does.
+    /// Writes the whole buffer at `pos` and makes it durable, in the engine's most efficient way. Like [`File::sync`],
+    /// also covers writes that completed before this call.
     pub fn write_durable<'a>(
         &'a self,
         class: IoClass,
@@ -146,8 +143,8 @@ impl File {
         Box::pin(async move { self.write_durable_noting(class, pos, buf, |_| ()).await })
     }
 
-    /// As [`File::write_durable`], and tells `written` when the write had ended and its sync had
-    /// not; some engines do so when both have.
+    /// Like [`File::write_durable`], and calls `written` with the time at which the write completed, before the sync.
+    /// Some engines make that call only after the sync.
     pub async fn write_durable_noting(
         &self,
         class: IoClass,
@@ -166,8 +163,7 @@ impl File {
         result
     }
 
-    /// Reads `len` bytes at `pos`, both multiples of [`BLOCK_BYTES`]; fewer only at the end of
-    /// the file.
+    /// Reads `len` bytes at `pos`, both multiples of [`BLOCK_BYTES`]. Returns fewer bytes only at the end of the file.
     pub fn read(
         &self,
         class: IoClass,
@@ -186,23 +182,23 @@ impl File {
         })
     }
 
-    /// The length in bytes.
+    /// Returns the file's length in bytes.
     pub fn size(&self) -> LocalBoxFuture<'_, io::Result<u64>> {
         Box::pin(async move { dispatch!(self, file => file.descriptor().size().await) })
     }
 
-    /// Cuts the file off, or extends it by a hole, so that it is `len` bytes long.
+    /// Sets the file's length to `len`, truncating it or extending it with a hole.
     pub fn truncate(&self, len: u64) -> LocalBoxFuture<'_, io::Result<()>> {
         Box::pin(async move { dispatch!(self, file => file.descriptor().truncate(len).await) })
     }
 
-    /// Reserves space for the first `len` bytes; the file's length stays as it is. The space
-    /// is unwritten: it reads as nothing, and writing to it costs more than overwriting.
+    /// Allocates disk space for the first `len` bytes without changing the file's length. The extents are unwritten, so
+    /// the first write to them costs more than an overwrite.
     pub fn preallocate(&self, len: u64) -> LocalBoxFuture<'_, io::Result<()>> {
         Box::pin(async move { dispatch!(self, file => file.descriptor().preallocate(len).await) })
     }
 
-    /// Closes this clone. Dropping does the same without waiting for it.
+    /// Closes this clone and waits for the close. Dropping also closes it, but does not wait.
     pub fn close(self) -> LocalBoxFuture<'static, ()> {
         Box::pin(async move {
             match self.inner {
@@ -226,7 +222,7 @@ fn count_write(stats: &mut ClassStats, result: &io::Result<()>, len: usize) {
 fn assert_aligned(pos: u64, len: usize) {
     assert!(
         pos.is_multiple_of(BLOCK_BYTES as u64) && len.is_multiple_of(BLOCK_BYTES) && len > 0,
-        "direct I/O of {len} bytes at {pos}"
+        "unaligned or empty direct I/O: {len} bytes at position {pos}"
     );
 }
 

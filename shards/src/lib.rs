@@ -1,13 +1,12 @@
-//! Shards: one pinned executor a core, and all that touches the outside world.
+//! The thread-per-core runtime: one pinned executor per shard, and all access to the outside world.
 //!
-//! Owns executors, timers, tasks, sockets, direct-I/O files, the mesh between shards, and the
-//! simulator. Must not know Kafka, records, storage or the broker: nothing of ours lies below.
-//! It is the only crate that names an engine (`uring`, `glommio`, `epoll`, `sim`), a socket call or a clock.
+//! This crate provides executors, timers, tasks, sockets, direct I/O files, cross-shard messaging (the mesh) and the
+//! simulator. It is the lowest layer and knows nothing about Kafka, records, storage or the broker. Only this crate
+//! refers to an engine (`uring`, `glommio`, `epoll`, `sim`), a socket call or a clock.
 //!
-//! Everything above uses the concrete types here, which dispatch by an enum to the engine
-//! inside. The free functions ([`now`], [`spawn`], [`shard`], ...) act on the current shard,
-//! the one thread-local of the code base: under `sim` it is set around
-//! each poll, else once for a shard's thread. Outside a shard they panic.
+//! Other crates use the concrete types here, which dispatch to the engine through an enum. The free functions ([`now`],
+//! [`spawn`], [`shard`], ...) act on the current shard, and panic outside one. The current shard is a thread-local,
+//! which the simulator sets around each poll and the other engines set once per thread.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,

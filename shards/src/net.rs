@@ -1,8 +1,7 @@
 //! TCP sockets.
 //!
-//! A socket that was accepted belongs to no shard until one takes it: [`Accepted`] may be sent
-//! to any. From then on the [`Stream`] stays on that shard. Invariant: whatever is dropped is
-//! closed.
+//! An [`Accepted`] socket belongs to no shard and may be sent to any. Once converted into a [`Stream`], it stays on
+//! that shard. Invariant: dropping a socket closes it.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -19,14 +18,14 @@ use crate::engine::glommio::net as glommio;
 use crate::engine::native::net as native;
 use crate::sim::engine::net as sim;
 
-/// So much is received into a buffer of the engine's at once, and so much may be sent with the shard's next look
-/// at the kernel: blocks of this size are the largest that a shard keeps at hand.
+/// The maximum size of one receive into an engine buffer, and of a send that is deferred to the next I/O poll. Equals
+/// the largest size in the small allocation cache.
 pub(crate) const SMALL_BYTES_MAX: usize = 2048;
 
-/// The addresses of a host. A name is looked up on a thread of its own.
+/// Resolves a host to its addresses. DNS lookups run on a separate thread.
 ///
 /// # Errors
-/// The name is not found.
+/// If the name cannot be resolved.
 pub async fn resolve(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     if let Ok(ip) = host.parse() {
         return Ok(vec![SocketAddr::new(ip, port)]);
@@ -47,8 +46,7 @@ enum ListenerInner {
 }
 
 impl Listener {
-    /// Listens at `addr`; port 0 takes a free one. An address that is in use is an error, as
-    /// the port is not shared (no SO_REUSEPORT).
+    /// Listens on `addr`. Port 0 picks a free port. Fails if the address is in use, because SO_REUSEPORT is not set.
     pub fn bind(addr: SocketAddr) -> io::Result<Listener> {
         let inner = match &context::current().engine {
             EngineHandle::Glommio(_) => ListenerInner::Glommio(glommio::Listener::bind(addr)?),
@@ -60,7 +58,7 @@ impl Listener {
         Ok(Listener { inner })
     }
 
-    /// Where it listens.
+    /// Returns the listening address.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         match &self.inner {
             ListenerInner::Glommio(listener) => listener.local_addr(),
@@ -69,9 +67,8 @@ impl Listener {
         }
     }
 
-    /// Waits for the next connection. An error is of that connection, or of a want of
-    /// descriptors (EMFILE, ENFILE), which lasts: the listener goes on, but wait before the
-    /// next call. A dropped future loses no connection.
+    /// Waits for the next connection. The listener remains usable after an error. Running out of descriptors (EMFILE,
+    /// ENFILE) is persistent, so back off before retrying. Cancel-safe: dropping the future loses no connection.
     pub async fn accept(&self) -> io::Result<Accepted> {
         let inner = match &self.inner {
             ListenerInner::Glommio(listener) => AcceptedInner::Glommio(listener.accept().await?),
@@ -88,7 +85,7 @@ impl fmt::Debug for Listener {
     }
 }
 
-/// An accepted socket that no shard has taken yet. Closed when dropped.
+/// An accepted socket that is not yet assigned to a shard. Closed when dropped.
 pub struct Accepted {
     inner: AcceptedInner,
 }
@@ -100,7 +97,7 @@ enum AcceptedInner {
 }
 
 impl Accepted {
-    /// Who is at the other end.
+    /// Returns the peer's address.
     pub fn peer_addr(&self) -> io::Result<SocketAddr> {
         match &self.inner {
             AcceptedInner::Glommio(accepted) => accepted.peer_addr(),
@@ -109,7 +106,7 @@ impl Accepted {
         }
     }
 
-    /// Gives it to the current shard.
+    /// Assigns the socket to the current shard.
     pub fn into_stream(self) -> io::Result<Stream> {
         let inner = match self.inner {
             AcceptedInner::Glommio(accepted) => StreamInner::Glommio(accepted.into_stream()?),
@@ -126,8 +123,8 @@ impl fmt::Debug for Accepted {
     }
 }
 
-/// A connection of the current shard. One read and one write may be in progress at once; of
-/// two reads, or two writes, one would be forgotten.
+/// A TCP connection on the current shard. At most one read and one write may be in progress at a time; with two reads
+/// or two writes, one would never be woken.
 pub struct Stream {
     inner: StreamInner,
 }
@@ -161,19 +158,18 @@ impl Stream {
         Ok(Stream { inner })
     }
 
-    /// Reads what is there, at least one byte, waiting for it; 0 when the peer has closed its
-    /// side (or `buf` is empty).
+    /// Waits for data and reads at least one byte. Returns 0 if the peer has closed its side or `buf` is empty.
     pub async fn read(&self, buf: &mut [u8]) -> io::Result<usize> {
         poll_fn(|cx| self.poll_read(cx, buf)).await
     }
 
-    /// As [`Stream::read`].
+    /// The polling form of [`Stream::read`].
     pub fn poll_read(&self, cx: &mut Context<'_>, buf: &mut [u8]) -> Poll<io::Result<usize>> {
         dispatch!(self, stream => stream.poll_read(cx, buf))
     }
 
-    /// Ready when a read may find something. Where the engine has already received all there is, 2 KiB at most,
-    /// these bytes in a buffer that they fill by half at least; `None`: call [`Stream::poll_read`].
+    /// Returns `Ready` when there may be data to read. If the engine has already received all available data (at most 2
+    /// KiB), returns it in a buffer that is at least half full. On `None`, call [`Stream::poll_read`].
     #[inline]
     pub fn poll_received(&self, cx: &mut Context<'_>) -> Poll<io::Result<Option<Vec<u8>>>> {
         match &self.inner {
@@ -182,8 +178,8 @@ impl Stream {
         }
     }
 
-    /// Ready when the socket has all that was written. A stream that ends before that, while its socket is full,
-    /// loses its last write.
+    /// Returns `Ready` once all written bytes are in the kernel's socket buffer. Closing the stream earlier, while that
+    /// buffer is full, loses the last write.
     pub fn poll_flush(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &self.inner {
             StreamInner::Native(stream) => stream.poll_flush(cx),
@@ -191,9 +187,8 @@ impl Stream {
         }
     }
 
-    /// Sends all of `bufs`, in order, waiting for room as needed.
-    /// After an error, or when the future is dropped midway, some may have been sent: the
-    /// connection is of no more use.
+    /// Sends all of `bufs` in order, waiting for buffer space as needed. After an error, or if the future is dropped,
+    /// an unknown prefix has been sent and the connection is unusable.
     pub async fn write_vectored_all(&self, bufs: &[Bytes]) -> io::Result<()> {
         let mut left = &mut bufs.to_vec()[..];
         while !left.is_empty() {
@@ -210,10 +205,9 @@ impl Stream {
         poll_fn(|cx| self.poll_flush(cx)).await
     }
 
-    /// Sends some of `bufs`, at least one byte, waiting for room; 0 when there are none. While it
-    /// waits nothing is sent, so the next call may bring other buffers, and a future around it
-    /// may be dropped. Up to 2 KiB may be copied and leave with the shard's next look at the kernel; the next
-    /// write or [flush](Stream::poll_flush) tells their error.
+    /// Sends at least one byte of `bufs`, waiting for buffer space, or returns 0 if they are empty. Nothing is sent
+    /// while pending, so this is cancel-safe and the next call may pass different buffers. Up to 2 KiB may be copied
+    /// and sent with the shard's next I/O poll; the next write or [flush](Stream::poll_flush) reports any error.
     pub fn poll_write_vectored(
         &self,
         cx: &mut Context<'_>,
@@ -222,29 +216,29 @@ impl Stream {
         dispatch!(self, stream => stream.poll_write_vectored(cx, bufs))
     }
 
-    /// Bytes that have been written and that the peer has not taken yet (over a real network:
-    /// its machine has not acknowledged).
+    /// Returns the number of written bytes that the peer has not received yet (on a real network: not acknowledged by
+    /// its TCP stack).
     pub fn unsent_bytes(&self) -> io::Result<usize> {
         dispatch!(self, stream => stream.descriptor().unsent_bytes())
     }
 
-    /// Whether the peer has ended its side, or the connection broke, though what it sent before may
-    /// still be unread. A system call.
+    /// Returns whether the peer has closed its side or the connection is broken. Earlier data may still be unread.
+    /// Makes a system call.
     pub fn peer_has_ended(&self) -> io::Result<bool> {
         dispatch!(self, stream => stream.descriptor().peer_has_ended())
     }
 
-    /// Who is at the other end.
+    /// Returns the peer's address.
     pub fn peer_addr(&self) -> io::Result<SocketAddr> {
         dispatch!(self, stream => stream.descriptor().peer_addr())
     }
 
-    /// This end's address.
+    /// Returns the local address.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         dispatch!(self, stream => stream.descriptor().local_addr())
     }
 
-    /// Ends both directions at once. A read in progress returns 0, a write fails.
+    /// Shuts down both directions. A pending read returns 0, and a pending write fails.
     pub fn shutdown(&self) -> io::Result<()> {
         dispatch!(self, stream => stream.shutdown())
     }

@@ -1,13 +1,13 @@
-//! Threads that are to leave the processors to the shards.
+//! Lowers the priority of helper threads relative to the shards.
 
 use std::io;
 
-/// What such a thread's weight is a tenth of a shard's by.
+/// The nice value that gives a thread about a tenth of a shard's scheduler weight.
 const NICE: i32 = 10;
 
-/// From now on the calling thread gets little of a processor that a shard wants.
+/// Lowers the calling thread's priority, so that it gets little time on a CPU that a shard needs.
 pub fn give_way_to_shards() -> io::Result<()> {
-    // Of the calling thread alone: on Linux each has its own.
+    // On Linux the nice value is per thread, so this affects only the caller.
     Ok(rustix::process::setpriority_process(None, NICE)?)
 }
 

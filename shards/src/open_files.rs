@@ -1,9 +1,8 @@
-//! How many files and sockets this process may have open.
+//! The process's limit on open files and sockets.
 
 use rustix::process::{Resource, getrlimit, setrlimit};
 
-/// Raises the limit of open files as far as this process may, and says what it is; `None` for no
-/// limit.
+/// Raises the soft open file limit to the hard limit. Returns the resulting limit, or `None` if it is unlimited.
 pub fn raise_open_files() -> Option<u64> {
     let mut limit = getrlimit(Resource::Nofile);
     if limit.current != limit.maximum {

@@ -1,193 +1,194 @@
-//! Planted bugs: mistakes on purpose, each behind its switch, which show that the simulation can
-//! fail.
+//! Mutants: deliberate bugs behind switches, used to show that the simulation tests can detect failures (mutation
+//! testing).
 //!
-//! Without the cargo feature `planted` every switch is a constant `false`, and no trace of a bug
-//! is compiled. With it a switch belongs to the thread, so that a simulation has its bug and the
-//! one beside it has none. No flag, no environment variable and no file reaches a switch: a test
-//! calls [`set`].
+//! Without the cargo feature `planted`, every switch is the constant `false` and no mutant is compiled in. With the
+//! feature, the active mutant is thread-local, so concurrent simulations do not affect each other. No flag, environment
+//! variable or file can enable a mutant; only a test can, by calling [`set`].
 //!
-//! A bug stands at an edge: it leaves an effect out, or it [`twist`]s what goes into a rule or comes out of it.
-//! The rule itself reads as if there were no bugs.
+//! A mutant is applied at a boundary: it skips an effect, or uses [`twist`] to alter the input or output of some logic.
+//! The logic itself stays free of mutant code.
 
 macro_rules! planted {
     ($($(#[$doc:meta])+ $variant:ident,)+) => {
-        /// A mistake that somebody might make, by the place where it would sit.
+        /// A plausible bug that can be enabled on purpose, grouped by component.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
         pub enum Planted {
             $($(#[$doc])+ $variant,)+
         }
 
         impl Planted {
-            /// All of them.
+            /// All mutants.
             pub const ALL: [Planted; [$(Planted::$variant),+].len()] = [$(Planted::$variant),+];
         }
     };
 }
 
 planted! {
-    /// WAL: a commit that was to be written durably is only written, and counts as durable.
+    /// WAL: a batch that needs an fsync is only written, but is treated as durable.
     AckBeforeSync,
-    /// WAL: a sync counts for what was written while it was under way.
+    /// WAL: an fsync is treated as covering writes that completed while it was in flight.
     SyncCoversLaterWrites,
-    /// WAL: a checkpoint that frees the oldest file lets replay begin one file too late.
+    /// WAL: a checkpoint that frees the oldest file makes replay start one file too late.
     WalFreedTooEarly,
-    /// WAL: the header that gives a file its place in the stream is not synced.
+    /// WAL: the file header that records the file's position in the WAL is not fsynced.
     WalHeaderNotSynced,
-    /// WAL: a new file's name is not synced.
+    /// WAL: a new file's directory entry is not fsynced.
     WalDirectoryNotSynced,
-    /// WAL: a commit goes where the file is still being filled with zeros.
+    /// WAL: a batch is written to a region that is still being zero-filled.
     WalFilledOver,
-    /// WAL: a log counts as clear of a file when its last run is, and the others are not carried.
+    /// WAL: a log is treated as no longer needing a file when its last extent is elsewhere, so its other extents are
+    /// not relocated.
     CarryLost,
-    /// WAL: the witness says nothing: the last commits have no proof but what lies behind them.
+    /// WAL: the end marker is not written, so only later batches prove that a batch was durable.
     EndNotWitnessed,
-    /// WAL: the witness says of what is only written that it is durable.
+    /// WAL: the end marker records data as durable that has only been written.
     WitnessAhead,
-    /// Staging ring: a copy is made over one whose commit is not written yet.
+    /// Staging ring: an entry is overwritten before its WAL batch has been written.
     StagingOverwritten,
-    /// Recovery: what a killed process has left in its staging ring is not looked for.
+    /// Recovery: a killed process's staging ring is ignored.
     StagingLeftBehind,
-    /// Recovery: an entry's body is taken without its checksum.
+    /// Recovery: an entry's body is accepted without verifying its checksum.
     TornTailAccepted,
-    /// Recovery: what had been durable and does not hold any more is cut off in silence.
+    /// Recovery: durable data that has become corrupt is silently truncated as a torn tail.
     RotTakenForTornTail,
-    /// Recovery: a WAL is replayed to its end and not to its seal.
+    /// Recovery: a WAL is replayed to its physical end instead of stopping at its seal.
     StaleCommitPastSeal,
-    /// Recovery: the WALs of the past are read and served without a sync before.
+    /// Recovery: the WALs of previous generations are read and served without first being fsynced.
     TailServedBeforeSync,
-    /// Recovery: the new root file's name is not synced.
+    /// Recovery: the directory entry of the new data directory metadata file is not fsynced.
     GenerationNotDurable,
-    /// Recovery: logs go to the shards that owned them in the start before.
+    /// Recovery: logs are assigned to the shards that owned them before the restart.
     WrongOwnerAfterReshard,
-    /// Recovery: what a deleted topic has in the WALs goes to one that lives and has nothing there.
+    /// Recovery: a deleted topic's WAL entries are replayed into a live topic that has none.
     DeletedTopicReplayed,
-    /// Segments: the directories of a new file are not synced.
+    /// Segments: the directories of a new file are not fsynced.
     SegmentDirectoryNotSynced,
-    /// Segments: a piece counts as durable without a sync.
+    /// Segments: a written chunk is treated as durable without an fsync.
     SegmentNotSynced,
-    /// Segments: a run counts as written when only its beginning is.
+    /// Segments: an extent is treated as written when only its beginning is.
     HalfRunInSegment,
-    /// Segments: a closed segment's file is cut at its last whole block.
+    /// Segments: a closed segment's file is truncated to its last full block.
     RecordLostAtRoll,
-    /// Segments: the first record of a segment is looked for in the one before.
+    /// Segments: a segment's first record is looked up in the previous segment.
     ReadStuckAtRoll,
-    /// Segments: one whose last record is still wanted is removed.
+    /// Segments: a segment is deleted although its last record must be retained.
     TrimmedOneTooFar,
-    /// Segments: those below a log start are removed before it is durable.
+    /// Segments: segments below a new log start offset are deleted before that offset is durable.
     TrimmedBeforeLogStartDurable,
-    /// Segments: an index file is taken without its checksum.
+    /// Segments: an index file is accepted without verifying its checksum.
     DamagedIndexTrusted,
-    /// Segments: a lookup by time skips the records of just that time.
+    /// Segments: a lookup by timestamp skips the records with exactly that timestamp.
     TimeIndexOffByOne,
-    /// Compaction: the segments that a new one was made of are removed before it is durable.
+    /// Compaction: the source segments are deleted before their replacement is durable.
     OldSegmentUnlinkedFirst,
-    /// Compaction: a tombstone goes with the first cleaning that sees it.
+    /// Compaction: a tombstone is removed by the first cleaning that sees it.
     TombstoneRemovedTooEarly,
-    /// Compaction: a key's newest record counts as superseded by itself.
+    /// Compaction: a key's newest record is treated as superseded by itself.
     NewestRecordDropped,
-    /// Compaction: the segment that is appended to is cleaned as far as it is in its file.
+    /// Compaction: the flushed part of the active segment is cleaned.
     ActiveSegmentCleaned,
-    /// Compaction: a producer's last batch goes with its last record.
+    /// Compaction: a producer's last batch is removed together with its last record.
     LastSequenceCleaned,
-    /// Checkpoints: one counts before it is synced.
+    /// Checkpoints: a checkpoint takes effect before it is fsynced.
     CheckpointNotSynced,
-    /// Checkpoints: one says that all of a log's tail is in segments.
+    /// Checkpoints: a checkpoint claims that a log's unflushed tail is in segments.
     CheckpointPassesTail,
-    /// Checkpoints: one names the first segment's base offset as the log start.
+    /// Checkpoints: a checkpoint records the first segment's base offset as the log start offset.
     LogStartLostAtCheckpoint,
-    /// Checkpoints: the metadata snapshot claims the entry after it.
+    /// Checkpoints: the metadata snapshot claims to include the next entry.
     SnapshotSkipsMetadata,
-    /// Snapshots of logs: one says that it has the records that came while it was made.
+    /// Log snapshots: a snapshot claims to include records appended while it was being taken.
     SnapshotSkipsRecords,
-    /// Snapshots of logs: a piece is taken without its checksum.
+    /// Log snapshots: a chunk is accepted without verifying its checksum.
     DamagedSnapshotTrusted,
-    /// Snapshots of logs: one counts before the records in it are durable.
+    /// Log snapshots: a snapshot takes effect before the records in it are durable.
     SnapshotAheadOfLog,
-    /// Retention: what is younger than the clock says counts as old.
+    /// Retention: data with a timestamp ahead of the clock is treated as expired.
     RetentionByClockJump,
-    /// `write.caching`: unsynced bytes never come due.
+    /// `write.caching`: unsynced bytes are never scheduled for a flush.
     CachedNeverFlushed,
-    /// acks=1 is answered when the batch is appended.
+    /// Produce: acks=1 is acknowledged as soon as the batch is appended in memory.
     AckOneBeforeWrite,
-    /// The high watermark is one past what is durable.
+    /// The high watermark is one past the durable offset.
     HighWatermarkTooFar,
-    /// The high watermark follows what is written.
+    /// The high watermark follows the written offset instead of the durable one.
     HighWatermarkFollowsWritten,
-    /// A fetch reads up to the log's end.
+    /// A fetch reads up to the log end offset instead of the high watermark.
     FetchPassesHighWatermark,
-    /// A parked fetch is not woken when the high watermark moves.
+    /// A delayed fetch is not woken when the high watermark advances.
     FetchNotWoken,
-    /// A producer's state keeps four batches in place of five.
+    /// Producer state keeps the last four batches instead of five.
     DedupWindowOffByOne,
-    /// A duplicate is answered while its original is not durable.
+    /// A duplicate batch is acknowledged before the original is durable.
     DuplicateAnsweredEarly,
-    /// A producer's sequences may leave a gap.
+    /// A gap in a producer's sequence numbers is accepted.
     SequenceGapAccepted,
-    /// What recovery found of the producers is thrown away.
+    /// Recovered producer state is discarded.
     ProducersForgotten,
-    /// A block of producer ids is granted before it is durable.
+    /// A block of producer ids is handed out before its allocation is durable.
     ProducerIdsReused,
-    /// The leader epoch does not rise with the generation.
+    /// The leader epoch is not incremented with the generation.
     EpochNotRaised,
-    /// A new topic takes the id of the deleted one of its name.
+    /// A new topic reuses the id of a deleted topic with the same name.
     TopicIdReused,
-    /// CreateTopics is answered before it is durable.
+    /// CreateTopics responds before the change is durable.
     CreateAnsweredEarly,
-    /// DeleteTopics is answered before it is durable.
+    /// DeleteTopics responds before the change is durable.
     DeleteAnsweredEarly,
-    /// CreatePartitions is answered before it is durable.
+    /// CreatePartitions responds before the change is durable.
     PartitionsAnsweredEarly,
-    /// Changed configurations are answered before they are durable.
+    /// Configuration changes are acknowledged before they are durable.
     ConfigAnsweredEarly,
-    /// DeleteRecords is answered before it is durable.
+    /// DeleteRecords responds before the change is durable.
     LogStartAnsweredEarly,
-    /// Groups: replies leave before the records that they follow from are durable.
+    /// Groups: responses are sent before the records that they depend on are durable.
     GroupAnsweredEarly,
-    /// Groups: what says in which generation or epoch a group is is not written.
+    /// Groups: the record of a group's generation or epoch is not written.
     GroupEpochNotWritten,
-    /// Groups: a commit of a generation that is over is answered as if it had been taken.
+    /// Groups: an offset commit from a stale generation gets a success response.
     LateCommitAnswered,
-    /// Transactions: an end is answered before its decision is durable.
+    /// Transactions: EndTxn responds before the decision is durable.
     TransactionEndAnsweredEarly,
-    /// Transactions: partitions of other shards learn of a decision that is not durable.
+    /// Transactions: partitions on other shards receive markers before the decision is durable.
     MarkersBeforeDecision,
-    /// Transactions: a start does not carry out what was decided before it.
+    /// Transactions: a restart does not complete transactions that were already decided.
     DecisionForgotten,
-    /// Transactions: other shards take records before the coordinator's log says that they belong to one.
+    /// Transactions: other shards accept records before the coordinator's log has added the partition to the
+    /// transaction.
     AppendedBeforeJoined,
-    /// Transactions: a partition takes records of a transaction that has ended there.
+    /// Transactions: a partition accepts records of a transaction that has already ended there.
     LateRecordTaken,
-    /// Transactions: a start does not look for those that were aborted.
+    /// Transactions: a restart does not recover the aborted transactions.
     AbortedForgotten,
-    /// Transactions: readers of committed records have those of open ones, too.
+    /// Transactions: read_committed consumers also see records of open transactions.
     OpenTransactionRead,
-    /// Transactions: offsets count however their transaction ends.
+    /// Transactions: transactional offsets take effect even if the transaction aborts.
     AbortedOffsetsCount,
-    /// Transactions: one commits without what `write.caching` has not written yet.
+    /// Transactions: a transaction commits before its records buffered by `write.caching` are written.
     CachedNotSettled,
-    /// Transactions: who takes an id over leaves the producer before in its transaction.
+    /// Transactions: a new producer with the same transactional id does not fence the old one from its transaction.
     ZombieNotFenced,
-    /// Truncation: it is answered without its checkpoint.
+    /// Truncation: it is acknowledged without writing its checkpoint.
     TruncationNotCheckpointed,
-    /// Truncation: a start replays what the WAL has of the timeline before.
+    /// Truncation: a restart replays WAL entries from before the truncation.
     OldTimelineReplayed,
-    /// Truncation: a read that it overtakes goes on in the new timeline.
+    /// Truncation: a read that overlaps the truncation continues into the new records.
     ReadCrossesTruncation,
-    /// Truncation: a transaction whose end is cut off is not open again.
+    /// Truncation: a transaction whose marker was truncated is not reopened.
     ProducersNotCutBack,
-    /// Shadow: it does not ask whether its source still has the same history.
+    /// Shadow: the source log is not checked for divergence.
     DivergenceIgnored,
-    /// Shadow: it takes a batch without looking at its checksum.
+    /// Shadow: a batch is accepted without verifying its checksum.
     DamagedBatchCopied,
 }
 
 impl Planted {
-    /// Its name, as a command takes it.
+    /// Returns the mutant's name as used on the command line.
     pub fn name(self) -> String {
         format!("{self:?}")
     }
 
-    /// The one of that name.
+    /// Returns the mutant with this name.
     pub fn from_name(name: &str) -> Option<Planted> {
         Planted::ALL
             .into_iter()
@@ -204,12 +205,12 @@ mod switch {
         static CURRENT: Cell<Option<Planted>> = const { Cell::new(None) };
     }
 
-    /// Plants that bug on this thread, in place of any before.
+    /// Sets or clears this thread's active mutant.
     pub fn set(planted: Option<Planted>) {
         CURRENT.set(planted);
     }
 
-    /// Whether that bug is planted on this thread.
+    /// Returns whether this mutant is active on this thread.
     pub fn is(planted: Planted) -> bool {
         CURRENT.get() == Some(planted)
     }
@@ -219,18 +220,18 @@ mod switch {
 mod switch {
     use super::Planted;
 
-    /// Plants nothing: no switch is compiled in.
+    /// Does nothing, because no mutants are compiled in.
     ///
     /// # Panics
-    /// If a bug is asked for: a search for it would find nothing, for the wrong reason.
+    /// If a mutant is requested. Otherwise a test would fail to detect it for the wrong reason.
     pub fn set(planted: Option<Planted>) {
         assert!(
             planted.is_none(),
-            "planted bugs need the cargo feature `planted`"
+            "mutants require the cargo feature `planted`"
         );
     }
 
-    /// No bug is planted.
+    /// Always returns false, because no mutants are compiled in.
     #[inline(always)]
     pub const fn is(_planted: Planted) -> bool {
         false
@@ -239,7 +240,7 @@ mod switch {
 
 pub use switch::{is, set};
 
-/// The value as it is, unless that bug is planted.
+/// Returns `wrong(value)` if the mutant is active, and `value` otherwise.
 #[inline]
 pub fn twist<T>(planted: Planted, value: T, wrong: impl FnOnce(T) -> T) -> T {
     if is(planted) { wrong(value) } else { value }

@@ -1,11 +1,11 @@
-//! One word to every shard: stop.
+//! A shutdown signal for all shards.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
 
-/// A switch that is thrown once and seen by all shards. Clones are the same switch.
+/// A one-shot signal that all shards can wait for. Clones share the signal.
 #[derive(Clone, Default)]
 pub struct Shutdown {
     inner: Arc<Inner>,
@@ -20,18 +20,17 @@ struct Inner {
 #[derive(Default)]
 struct Waiters {
     next_id: u64,
-    /// In the order in which they came, so that a simulated run is the same each time. Bounded
-    /// by the number of tasks that wait.
+    /// Wakers in registration order, which keeps simulated runs deterministic. Bounded by the number of waiting tasks.
     wakers: Vec<(u64, Waker)>,
 }
 
 impl Shutdown {
-    /// One that has not been triggered.
+    /// Creates an untriggered signal.
     pub fn new() -> Shutdown {
         Shutdown::default()
     }
 
-    /// Throws the switch, from any thread. Further calls do nothing.
+    /// Triggers the signal from any thread. Idempotent.
     pub fn trigger(&self) {
         if self.inner.triggered.swap(true, Ordering::SeqCst) {
             return;
@@ -42,12 +41,12 @@ impl Shutdown {
         }
     }
 
-    /// Whether it has been triggered.
+    /// Returns whether the signal has been triggered.
     pub fn is_triggered(&self) -> bool {
         self.inner.triggered.load(Ordering::SeqCst)
     }
 
-    /// Returns when it is triggered, at once if it has been.
+    /// Waits until the signal is triggered. Returns immediately if it already is.
     pub async fn triggered(&self) {
         let mut place = Registration {
             inner: &self.inner,
@@ -58,7 +57,7 @@ impl Shutdown {
                 return Poll::Ready(());
             }
             place.register(cx.waker());
-            // Again, as the switch may have been thrown before we were in the list.
+            // Check again, because the signal may have been triggered before the waker was registered.
             if self.is_triggered() {
                 return Poll::Ready(());
             }
@@ -70,12 +69,12 @@ impl Shutdown {
 
 impl Inner {
     fn lock(&self) -> MutexGuard<'_, Waiters> {
-        // Nothing under the lock leaves the list half changed.
+        // Poisoning is harmless: no critical section leaves the list inconsistent.
         self.waiters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// A waiter's place in the list, given up when it stops waiting.
+/// A waiter's entry in the waker list, removed when dropped.
 struct Registration<'a> {
     inner: &'a Inner,
     id: Option<u64>,

@@ -1,11 +1,10 @@
-//! The slowest requests of the last minutes: where the time of each went, and whose it was.
+//! The slowest recent requests, with their client and their time per stage.
 //!
-//! Owns a short list for each shard. Its shard adds to it, and whoever reads it takes its lock meanwhile, for
-//! which the shard never waits: a request that ends just then is not kept. Must not know what a kind of
-//! request is.
+//! Each shard appends to its own short list. A reader locks the list, but the shard never waits for that lock: a
+//! request that finishes while it is held is not recorded. Request kinds are opaque numbers here.
 //!
-//! Bounds: [`KEPT_MAX`] requests of this minute and of the one before, the slowest; and the last
-//! [`EXPLAINED_MAX`] of clients that want each of theirs explained.
+//! Limits: the [`KEPT_MAX`] slowest requests of each of the current and the previous minute, and the last
+//! [`EXPLAINED_MAX`] requests of clients that asked for a latency breakdown of every request.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,35 +15,35 @@ use crate::context::{self, ShardId};
 use crate::latency::StageTimes;
 use crate::time::{Instant, now, wall_clock_ms};
 
-/// See the module.
+/// Number of slowest requests retained per shard and minute.
 pub(crate) const KEPT_MAX: usize = 32;
 
-/// See the module.
+/// Number of recent requests retained per shard for clients that asked for a latency breakdown.
 pub(crate) const EXPLAINED_MAX: usize = 16;
 
 const MINUTE: Duration = Duration::from_mins(1);
 
-/// A request that took long, or is to be explained.
+/// A request that was slow, or whose client asked for a latency breakdown.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Slow {
-    /// What kind it was.
+    /// The request kind.
     pub kind: usize,
-    /// How long it was in each stage.
+    /// The time spent in each stage.
     pub times: StageTimes,
-    /// When it ended: Unix time in ms.
+    /// The completion time, in Unix milliseconds.
     pub ended_ms: i64,
-    /// Whose it was: the client's name for itself.
+    /// The client id.
     pub client: Arc<str>,
-    /// What it was about, such as a partition; may be empty.
+    /// The request's subject, such as a partition. May be empty.
     pub about: String,
 }
 
-/// One shard's.
+/// One shard's retained requests.
 #[derive(Debug, Default)]
 struct Row {
-    /// One has to take longer than this to be kept, until the minute is over.
+    /// The latency that a request must exceed to be retained in the current minute.
     least_ns: AtomicU64,
-    /// When it is.
+    /// The end of the current minute.
     over_ns: AtomicU64,
     kept: Mutex<Kept>,
 }
@@ -56,7 +55,7 @@ struct Kept {
     explained: VecDeque<Slow>,
 }
 
-/// The slowest requests of all shards. Clones are the same; readable on any thread.
+/// The slowest requests of all shards. Clones share the lists, and any thread may read them.
 #[derive(Clone, Debug)]
 pub struct Slowest {
     rows: Arc<[Row]>,
@@ -69,7 +68,7 @@ impl Slowest {
         }
     }
 
-    /// Those of a shard, the slowest first, then those that were to be explained.
+    /// Returns a shard's slow requests, slowest first, and the requests retained for a latency breakdown.
     ///
     /// # Panics
     /// If the process has no such shard.
@@ -120,12 +119,13 @@ impl Row {
     }
 }
 
-/// Whether a request of the current shard that has taken so long is among the slowest.
+/// Returns whether a request that took `nanos` is among the current shard's slowest.
 pub fn is_slow(nanos: u64, at: Instant) -> bool {
     context::with(|context| context.figures.slowest.row(context.id).is_slow(nanos, at))
 }
 
-/// Keeps a request of the current shard that [`is_slow`], or one whose client wants it explained.
+/// Records a request on the current shard that [`is_slow`] or, with `explains`, whose client asked for a latency
+/// breakdown.
 pub fn record_slow(
     kind: usize,
     times: StageTimes,
@@ -176,7 +176,7 @@ mod tests {
             assert!(!is_slow(500, now()));
             sleep(MINUTE).await;
             record(5, false);
-            assert_eq!(kept().0.len(), KEPT_MAX + 1, "another minute has others");
+            assert_eq!(kept().0.len(), KEPT_MAX + 1, "a new minute starts a new list");
             assert_eq!(kept().0.last(), Some(&5));
             sleep(MINUTE).await;
             record(7, false);

@@ -1,8 +1,7 @@
-//! Memory that outlives the process: what a killed one has copied there, the next one finds. A
-//! power cut takes it, or on a disk some of it, and the end of a container takes a memory file system
-//! of its own.
+//! Staging memory, which outlives the process: after a kill, the next process can read what was written to it. A power
+//! loss destroys it (or part of it, if it is disk-backed), and so does the removal of a container with its own tmpfs.
 //!
-//! Where there is a kernel it is a mapped file, and the memory its page cache.
+//! Outside the simulator it is a memory-mapped file, held in the page cache.
 
 use std::io;
 use std::path::Path;
@@ -11,7 +10,7 @@ use crate::context;
 use crate::engine::{EngineHandle, mapped};
 use crate::sim::engine::staging as sim;
 
-/// A named piece of such memory, which its process only ever writes.
+/// A named region of staging memory. The process that creates it only writes to it.
 pub struct StagingMemory {
     inner: Inner,
     bytes: usize,
@@ -23,14 +22,13 @@ enum Inner {
 }
 
 impl StagingMemory {
-    /// Makes it, of zeros. All its pages are there when this returns, so that no later copy finds
-    /// the file system full.
+    /// Creates a zeroed region. All pages are allocated up front, so that no later write can find the file system full.
     ///
     /// # Errors
-    /// `Unsupported`: the directory's file system may need more room later. `AlreadyExists`: the name
-    /// is taken. And whatever the file system says, above all that it has no room.
+    /// `Unsupported` if the directory's file system may need more space for overwrites, `AlreadyExists` if the file
+    /// exists, or any file system error, most likely lack of space.
     pub async fn create(path: &Path, bytes: usize) -> io::Result<StagingMemory> {
-        assert!(bytes > 0, "there is something to map");
+        assert!(bytes > 0, "staging memory must not be empty");
         let engine = context::with(|context| context.engine.clone());
         let inner = match engine {
             EngineHandle::Glommio(_) | EngineHandle::Native(_) => {
@@ -41,22 +39,22 @@ impl StagingMemory {
         Ok(StagingMemory { inner, bytes })
     }
 
-    /// The length in bytes.
+    /// Returns the length in bytes.
     #[allow(clippy::len_without_is_empty, reason = "never empty")]
     pub fn len(&self) -> usize {
         self.bytes
     }
 
-    /// Copies `from` to `at`. A kill in the midst of it leaves any part of it behind; once this has
-    /// returned, none takes it away.
+    /// Copies `from` to position `at`. A kill during the call may leave any part of it written. Once the call returns,
+    /// the data survives a kill.
     ///
     /// # Panics
-    /// When it does not lie within.
+    /// If the range is out of bounds.
     pub fn write(&self, at: usize, from: &[u8]) {
         let fits = at
             .checked_add(from.len())
             .is_some_and(|end| end <= self.bytes);
-        assert!(fits, "{} bytes at {at} of {}", from.len(), self.bytes);
+        assert!(fits, "write of {} bytes at {at} exceeds {} bytes of staging memory", from.len(), self.bytes);
         match &self.inner {
             Inner::Mapped(mapped) => mapped.write(at, from),
             Inner::Sim(staged) => staged.write(at, from),
@@ -64,8 +62,8 @@ impl StagingMemory {
     }
 }
 
-/// What a process of this user has left under this name. `NotFound` as well where that is something else,
-/// or has more than `bytes_max`: the directory is everybody's.
+/// Reads the staging memory that an earlier process left at `path`. The directory is shared by all users, so this also
+/// returns `NotFound` if the file has another owner, is not a regular file, or exceeds `bytes_max`.
 pub async fn read(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
     let engine = context::with(|context| context.engine.clone());
     match engine {
@@ -74,7 +72,7 @@ pub async fn read(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
     }
 }
 
-/// Takes the name away, and with the process that has it mapped the memory.
+/// Unlinks the staging file. The memory is freed once no process has it mapped.
 pub async fn remove(path: &Path) -> io::Result<()> {
     let engine = context::with(|context| context.engine.clone());
     match engine {

@@ -1,4 +1,4 @@
-//! Waiting between tasks of one shard. Nothing here is Send, nothing here knows an engine.
+//! Synchronization primitives for the tasks of one shard. All are `!Send` and independent of the engine.
 
 mod budget;
 mod notify;

@@ -1,7 +1,7 @@
-//! Tasks of the current shard.
+//! Spawning and controlling tasks on the current shard.
 //!
-//! Invariant: a panic never leaves the task it happened in. It is caught at the spawn, logged
-//! with the task's name, counted, and handed to whoever awaits the task.
+//! Invariant: a panic never propagates out of its task. It is caught, logged with the task's name, counted, and
+//! returned to whoever awaits the task.
 
 use std::any::Any;
 use std::fmt;
@@ -20,13 +20,13 @@ use crate::engine::{EngineHandle, glommio, native};
 use crate::fatal::ProcessEnds;
 use crate::sim::engine as sim;
 
-/// The task ended by a panic, which has been logged and counted.
+/// The error for a task that panicked. The panic has already been logged and counted.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("task {task} panicked: {message}")]
 pub struct TaskPanicked {
     /// The name given to [`spawn`].
     pub task: &'static str,
-    /// The panic's message, when it was a string.
+    /// The panic message, if the payload was a string.
     pub message: String,
 }
 
@@ -44,7 +44,7 @@ enum Handle<T> {
 }
 
 impl<T: 'static> Task<T> {
-    /// Lets the task run to its end with nobody waiting for it.
+    /// Lets the task run to completion in the background.
     pub fn detach(self) {
         match self.handle {
             Handle::Glommio(handle) => handle.detach(),
@@ -74,8 +74,8 @@ impl<T> fmt::Debug for Task<T> {
     }
 }
 
-/// Starts `future` on the current shard. It is first polled after this returns. `name` is a
-/// word or two for logs and metrics.
+/// Spawns `future` on the current shard. It is first polled after this call returns. `name` is a short label for logs
+/// and metrics.
 pub fn spawn<F>(name: &'static str, future: F) -> Task<F::Output>
 where
     F: Future + 'static,
@@ -83,9 +83,9 @@ where
     spawn_any(name, None, future)
 }
 
-/// As [`spawn`], on behalf of the user with that address. When a shard has more to do than time, users
-/// are served alike, and who asks for little goes first, however many tasks each of them has. (In our
-/// own engines; under glommio tasks run as they come.)
+/// Like [`spawn`], for a task that serves the client at the given IP address. On an overloaded shard, each address gets
+/// equal CPU time regardless of its number of tasks, and light clients go first. This applies to the native engines;
+/// glommio runs tasks in FIFO order.
 pub fn spawn_for<F>(user: IpAddr, name: &'static str, future: F) -> Task<F::Output>
 where
     F: Future + 'static,
@@ -93,8 +93,8 @@ where
     spawn_any(name, Some(user), future)
 }
 
-/// For how long the current task had been ready before it was polled, if it was spawned for a user and
-/// others went before it; else zero.
+/// Returns how long the current task waited between becoming ready and being polled. Zero unless it was spawned with
+/// [`spawn_for`] on a native engine.
 pub fn stood_in_line() -> Duration {
     context::with(|context| match &context.engine {
         EngineHandle::Native(shard) => Duration::from_nanos(shard.stood_nanos()),
@@ -102,8 +102,8 @@ pub fn stood_in_line() -> Duration {
     })
 }
 
-/// How long a task that works for a user may go on in one poll before it lets others go, by
-/// [`wake_after_io`]: less while other users wait.
+/// Returns how long a client task may run in one poll before it should yield with [`wake_after_io`]. The budget is
+/// smaller while other clients are waiting.
 pub fn poll_max() -> Duration {
     context::with(|context| match &context.engine {
         EngineHandle::Native(shard) => shard.poll_max(),
@@ -124,8 +124,8 @@ where
     Task { handle }
 }
 
-/// Lets every other ready task of this shard run, and what the kernel has done in the meantime
-/// be seen, before going on. Long work without I/O calls this now and then.
+/// Yields until the shard's other ready tasks have run and the engine has polled for I/O. Long CPU-bound work should
+/// call this periodically.
 pub async fn yield_now() {
     let mut yielded = false;
     std::future::poll_fn(move |cx| {
@@ -138,8 +138,8 @@ pub async fn yield_now() {
     .await;
 }
 
-/// Wakes the task once the others have run and the engine has looked at its I/O: what a future
-/// that has done enough for one poll does in place of waking itself.
+/// Wakes the task after the other ready tasks have run and the engine has polled for I/O. A future that has used up its
+/// time budget calls this instead of waking itself.
 pub fn wake_after_io(cx: &mut Context<'_>) {
     match context::try_current()
         .as_ref()
@@ -151,8 +151,8 @@ pub fn wake_after_io(cx: &mut Context<'_>) {
     }
 }
 
-/// Whether a task that spins may go on: not where the kernel has something to do for this shard on
-/// its own processor, which it gets when the shard sleeps.
+/// Returns whether a task may continue to busy-poll. It may not while an I/O worker needs this shard's CPU, which the
+/// worker gets only when the shard sleeps.
 pub(crate) fn may_look_on() -> bool {
     context::with(|context| match &context.engine {
         EngineHandle::Glommio(shard) => shard.may_look_on(),
@@ -161,7 +161,7 @@ pub(crate) fn may_look_on() -> bool {
     })
 }
 
-/// The poll that is being made has found nothing to do: it is no work of the shard's.
+/// Marks the current task poll as idle, so that it does not count as busy time.
 pub(crate) fn looked_on() {
     context::with(|context| match &context.engine {
         EngineHandle::Glommio(shard) => shard.looked_on(),
@@ -170,7 +170,7 @@ pub(crate) fn looked_on() {
     });
 }
 
-/// What this shard does when it has nothing to do. A simulated one has no time to lose.
+/// Returns the current shard's poll mode. Simulated shards always park.
 pub(crate) fn idle_poll() -> crate::boot::Poll {
     context::with(|context| match &context.engine {
         EngineHandle::Glommio(shard) => shard.poll(),
@@ -179,15 +179,14 @@ pub(crate) fn idle_poll() -> crate::boot::Poll {
     })
 }
 
-/// Panics caught at a spawn of this shard since it began.
+/// Returns the number of task panics caught on this shard since it started.
 pub fn caught_panics() -> u64 {
     context::with(|context| context.caught_panics.get())
 }
 
-/// Polls a future and turns a panic of it, or of its destructor, into an error.
+/// A future wrapper that turns a panic in the future, or in its destructor, into an error.
 ///
-/// The future is in a box, so that what the engines make of a task is compiled once for each output
-/// and not for every future.
+/// The future is boxed, so that the engines' task code is compiled once per output type instead of once per future.
 pub(crate) struct CatchPanic<T> {
     name: &'static str,
     future: Option<LocalBoxFuture<'static, T>>,
@@ -212,7 +211,7 @@ impl<T> Future for CatchPanic<T> {
         let this = self.get_mut();
         let polled = catch_unwind(AssertUnwindSafe(|| {
             let future = this.future.as_mut();
-            let polled = future.expect("not polled after its end").as_mut().poll(cx);
+            let polled = future.expect("polled after completion").as_mut().poll(cx);
             if polled.is_ready() {
                 this.future = None;
             }
@@ -222,7 +221,7 @@ impl<T> Future for CatchPanic<T> {
             Ok(Poll::Pending) => return Poll::Pending,
             Ok(Poll::Ready(output)) => Ok(output),
             Err(payload) => {
-                // What a panic left behind is dropped here, and a second panic with it.
+                // Drop the panicked future here, catching any second panic.
                 drop_caught(this.name, &mut this.future);
                 Err(caught(this.name, payload))
             }
@@ -245,13 +244,13 @@ fn drop_caught<T>(name: &'static str, future: &mut Option<LocalBoxFuture<'static
     }
 }
 
-/// Logs and counts a caught panic; passes on the end of a simulated process.
+/// Logs and counts a caught panic. Rethrows the payload that terminates a simulated process.
 pub(crate) fn caught(task: &'static str, payload: Box<dyn Any + Send>) -> TaskPanicked {
     if payload.is::<ProcessEnds>() {
         resume_unwind(payload);
     }
     let message = panic_message(&*payload);
-    // A payload whose own destructor panics would take the executor with it.
+    // A panic in the payload's destructor would otherwise unwind into the executor.
     if let Err(second) = catch_unwind(AssertUnwindSafe(move || drop(payload))) {
         std::mem::forget(second);
     }
@@ -263,7 +262,7 @@ pub(crate) fn caught(task: &'static str, payload: Box<dyn Any + Send>) -> TaskPa
     TaskPanicked { task, message }
 }
 
-/// The words of a panic, as far as they are words.
+/// Returns a panic payload's message, or a placeholder if it is not a string.
 pub(crate) fn panic_message(payload: &(dyn Any + Send)) -> String {
     if let Some(text) = payload.downcast_ref::<&'static str>() {
         (*text).to_owned()

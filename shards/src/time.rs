@@ -1,7 +1,7 @@
 //! Clocks, timers and randomness of the current shard.
 //!
-//! Virtual under `sim`. An [`Instant`] never leaves its process: it is counted from the
-//! engine's own beginning.
+//! All are virtual in the simulator. An [`Instant`] counts from engine startup, so it is meaningless outside its
+//! process.
 
 use std::future::Future;
 use std::ops::{Add, Sub};
@@ -13,22 +13,22 @@ use crate::context;
 use crate::engine::{EngineHandle, glommio, host, native};
 use crate::sim::engine as sim;
 
-/// A point on the monotonic clock, in nanoseconds since the engine's beginning.
+/// A point on the monotonic clock, in nanoseconds since engine startup.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Instant(u64);
 
 impl Instant {
-    /// The instant `nanos` after the engine's beginning.
+    /// Creates the instant `nanos` nanoseconds after engine startup.
     pub const fn from_nanos(nanos: u64) -> Instant {
         Instant(nanos)
     }
 
-    /// Nanoseconds since the engine's beginning.
+    /// Returns the nanoseconds since engine startup.
     pub const fn as_nanos(self) -> u64 {
         self.0
     }
 
-    /// How long ago this was; zero for one in the future.
+    /// Returns the time since this instant, or zero if it is in the future.
     pub fn elapsed(self) -> Duration {
         now() - self
     }
@@ -37,7 +37,7 @@ impl Instant {
 impl Sub for Instant {
     type Output = Duration;
 
-    /// Zero when `earlier` is the later one.
+    /// Saturates at zero if `earlier` is later than `self`.
     fn sub(self, earlier: Instant) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
@@ -46,14 +46,14 @@ impl Sub for Instant {
 impl Add<Duration> for Instant {
     type Output = Instant;
 
-    /// Stays at the end of time (584 years) rather than overflow.
+    /// Saturates at the maximum instant (584 years) instead of overflowing.
     fn add(self, duration: Duration) -> Instant {
         let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         Instant(self.0.saturating_add(nanos))
     }
 }
 
-/// The monotonic clock.
+/// Returns the current time on the monotonic clock.
 pub fn now() -> Instant {
     Instant(context::with(|context| match &context.engine {
         EngineHandle::Glommio(_) | EngineHandle::Native(_) => host::now_nanos(),
@@ -61,7 +61,8 @@ pub fn now() -> Instant {
     }))
 }
 
-/// The shard's last reading of the clock, no earlier than the current poll's start: [`now`] without a look at it.
+/// Returns the shard's cached clock reading, which is no earlier than the start of the current poll. Cheaper than
+/// [`now`].
 #[inline]
 pub fn poll_began() -> Instant {
     context::with(|context| match &context.engine {
@@ -70,7 +71,7 @@ pub fn poll_began() -> Instant {
     })
 }
 
-/// Milliseconds since 1970: the clock of record timestamps. It may jump either way.
+/// Returns Unix time in milliseconds, the clock used for record timestamps. It may jump in either direction.
 pub fn wall_clock_ms() -> i64 {
     context::with(|context| match &context.engine {
         EngineHandle::Glommio(_) | EngineHandle::Native(_) => host::wall_clock_ms(),
@@ -78,7 +79,7 @@ pub fn wall_clock_ms() -> i64 {
     })
 }
 
-/// 64 random bits: the kernel's under a real engine, the seed's under `sim`.
+/// Returns 64 random bits, from the kernel or, in the simulator, from the seed.
 pub fn random_u64() -> u64 {
     context::with(|context| match &context.engine {
         EngineHandle::Glommio(_) | EngineHandle::Native(_) => host::random_u64(),
@@ -86,7 +87,7 @@ pub fn random_u64() -> u64 {
     })
 }
 
-/// A random (version 4) UUID's bytes, RFC 9562.
+/// Returns the bytes of a random (version 4) UUID, as specified by RFC 9562.
 pub fn random_uuid() -> [u8; 16] {
     let bits = u128::from(random_u64()) << 64 | u128::from(random_u64());
     let version = (bits & !(0xf << 76)) | 0x4 << 76;
@@ -94,18 +95,18 @@ pub fn random_uuid() -> [u8; 16] {
     variant.to_be_bytes()
 }
 
-/// Returns after `duration`.
+/// Sleeps for `duration`.
 pub async fn sleep(duration: Duration) {
     sleep_until(now() + duration).await;
 }
 
-/// Returns at `at`, or at once when that has passed.
+/// Sleeps until `at`. Completes immediately if that time has passed.
 pub fn sleep_until(at: Instant) -> Sleep {
     Sleep(SleepOf::until(at))
 }
 
-/// See [`sleep_until`]. Its timer is set when it is first polled, and forgotten when it is dropped.
-#[must_use = "it sleeps only when it is awaited"]
+/// The future returned by [`sleep_until`]. Its timer is set on the first poll and cancelled on drop.
+#[must_use = "a sleep does nothing unless awaited"]
 pub struct Sleep(SleepOf);
 
 impl Future for Sleep {
@@ -120,9 +121,9 @@ impl Future for Sleep {
     }
 }
 
-/// A `timeout` ran out before its future was done.
+/// The error returned when a `timeout` expires before its future completes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("the time ran out")]
+#[error("timed out")]
 pub struct Elapsed;
 
 /// Awaits `future` for at most `duration`, then drops it. A future that is ready in the same
@@ -134,7 +135,7 @@ pub async fn timeout<F: Future>(duration: Duration, future: F) -> Result<F::Outp
         if let Poll::Ready(output) = future.as_mut().poll(cx) {
             return Poll::Ready(Ok(output));
         }
-        // The timer is set only when the future did not come at once.
+        // Set the timer only if the future is not immediately ready.
         let sleep = sleep.get_or_insert_with(|| sleep_until(now() + duration));
         Pin::new(sleep).poll(cx).map(|()| Err(Elapsed))
     })

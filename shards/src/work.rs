@@ -1,9 +1,8 @@
-//! For how long each shard has worked.
+//! The busy time of each shard.
 //!
-//! A shard that sleeps when it has nothing to do has worked for as long as its thread has had a
-//! processor, which the kernel counts and any thread may ask. One that looks on instead uses its
-//! processor always: so it adds up the polls of its tasks, but for those of the task that found
-//! nothing when it looked. That costs two readings of the clock a poll, and only there.
+//! For a shard that sleeps when idle, busy time is its thread's CPU time, which any thread can read from the kernel. A
+//! busy-polling shard always uses its CPU, so it sums the durations of its task polls instead, excluding polls that
+//! found nothing to do. Only those shards pay for the extra accounting.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
@@ -12,19 +11,19 @@ use std::time::Duration;
 use crate::boot::Poll;
 use crate::context::{self, ShardId};
 
-/// One shard's, away from other shards' cache lines.
+/// One shard's values, on their own cache lines.
 #[repr(align(128))]
 #[derive(Default)]
 struct Row {
-    /// The number of the thread that the shard runs on; 0 when there is none.
+    /// The id of the shard's thread, or 0 if it is not running.
     thread: AtomicI32,
-    /// What it has added up itself, and what its thread had used at its end.
+    /// The summed poll times or, after a parking shard has exited, its thread's final CPU time.
     nanos: AtomicU64,
-    /// Moves while the shard polls tasks.
+    /// A heartbeat counter that advances while the shard polls tasks.
     beats: AtomicU64,
 }
 
-/// The work of all shards of a process. Clones are the same cells.
+/// The busy time of all shards in a process. Clones share the values.
 #[derive(Clone)]
 pub struct Work {
     poll: Poll,
@@ -38,7 +37,7 @@ impl std::fmt::Debug for Work {
 }
 
 impl Work {
-    /// None yet.
+    /// Creates zeroed values for `shards` shards.
     pub(crate) fn new(shards: u16, poll: Poll) -> Work {
         Work {
             poll,
@@ -50,23 +49,23 @@ impl Work {
         &self.rows[usize::from(shard.0)]
     }
 
-    /// Whether the shards add up their polls themselves.
+    /// Returns whether the shards sum their own poll times.
     fn is_added_up(&self) -> bool {
         self.poll != Poll::Park
     }
 
-    /// Where a shard adds up its polls, if it does.
+    /// Returns the accumulator for poll times, if the shards sum them.
     pub(crate) fn adding(&self) -> Option<Work> {
         self.is_added_up().then(|| self.clone())
     }
 
-    /// The shard begins, on this thread.
+    /// Records that `shard` has started on the calling thread.
     pub(crate) fn begin(&self, shard: ShardId) {
         let thread = rustix::thread::gettid().as_raw_nonzero().get();
         self.row(shard).thread.store(thread, Ordering::Release);
     }
 
-    /// The shard ends, on this thread, whose number may be given to another one.
+    /// Records that `shard` is exiting. Saves its final time, because the thread id may be reused.
     pub(crate) fn end(&self, shard: ShardId) {
         let used = self.of_shard(shard);
         let row = self.row(shard);
@@ -74,15 +73,15 @@ impl Work {
         row.nanos.store(nanos(used), Ordering::Release);
     }
 
-    /// For the shard itself only: it polls a task.
+    /// Advances the heartbeat. Only `shard` itself may call this.
     pub(crate) fn beat(&self, shard: ShardId) {
         let cell = &self.row(shard).beats;
         cell.store(cell.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
     }
 
-    /// A number that is another one whenever the shard has polled a task in another tick of the
-    /// kernel's: one that stays as it was for seconds is that of a shard that stands still. Every
-    /// shard has something to do each second. Simulated shards have none.
+    /// Returns the shard's heartbeat counter, which advances at most about once per millisecond while the shard polls
+    /// tasks. Every shard has work at least once a second, so a value that is unchanged for several seconds means that
+    /// the shard is stuck. Simulated shards have no heartbeat.
     ///
     /// # Panics
     /// If the process has no such shard.
@@ -90,14 +89,14 @@ impl Work {
         self.row(shard).beats.load(Ordering::Relaxed)
     }
 
-    /// For the shard itself only: a poll has done something, for so long.
+    /// Adds the duration of a poll that did work. Only `shard` itself may call this.
     pub(crate) fn add(&self, shard: ShardId, worked_nanos: u64) {
         let cell = &self.row(shard).nanos;
         let before = cell.load(Ordering::Relaxed);
         cell.store(before.wrapping_add(worked_nanos), Ordering::Relaxed);
     }
 
-    /// For how long the shard has worked since it began.
+    /// Returns the shard's busy time since it started.
     ///
     /// # Panics
     /// If the process has no such shard.
@@ -107,13 +106,13 @@ impl Work {
         let added = Duration::from_nanos(row.nanos.load(Ordering::Relaxed));
         match (self.is_added_up(), thread) {
             (true, _) | (false, 0) => added,
-            // Ended in between, its cell has the time.
+            // If the thread has just exited, fall back to the stored value.
             (false, thread) => processor_time_of(thread).unwrap_or(added),
         }
     }
 }
 
-/// The current shard polls a task.
+/// Advances the current shard's heartbeat.
 pub(crate) fn beat() {
     context::with_current(|context| context.figures.work.beat(context.id));
 }
@@ -122,10 +121,10 @@ fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// The processor time of a thread of this process.
+/// Returns the CPU time of a thread in this process.
 fn processor_time_of(thread: i32) -> Option<Duration> {
-    // As the kernel makes the number of a thread's clock (include/linux/posix-timers.h): the
-    // complement of its number, a bit for "of a thread", and which of its clocks: what it ran.
+    // Build the thread's clock id as the kernel does (include/linux/posix-timers.h): the complement of the thread id,
+    // the per-thread flag and the scheduler clock type.
     const OF_A_THREAD: libc::clockid_t = 4;
     const RAN: libc::clockid_t = 2;
     let clock = (!thread << 3) | OF_A_THREAD | RAN;
@@ -133,7 +132,7 @@ fn processor_time_of(thread: i32) -> Option<Duration> {
         tv_sec: 0,
         tv_nsec: 0,
     };
-    // SAFETY: it writes one `timespec`, which it is given; a clock that is not there is refused.
+    // SAFETY: the call writes only the given `timespec`, and returns an error for an invalid clock id.
     let outcome = unsafe { libc::clock_gettime(clock, &raw mut time) };
     let seconds = u64::try_from(time.tv_sec).ok()?;
     let nanos = u32::try_from(time.tv_nsec).ok()?;
@@ -159,10 +158,10 @@ mod tests {
             }
             on_thread.end(ME);
         });
-        ended.join().expect("it counts");
+        ended.join().expect("the thread's CPU time advances");
         let worked = work.of_shard(ME);
         assert!(worked >= Duration::from_millis(20), "{worked:?}");
-        assert_eq!(work.of_shard(ME), worked, "it has ended");
+        assert_eq!(work.of_shard(ME), worked, "busy time is frozen after exit");
     }
 
     #[test]

@@ -1,10 +1,10 @@
-//! What buffers and packs take of a process's memory: each case has a process of its own, so that
-//! nothing else does, and nothing that was free before is taken.
+//! Tests of the resident memory used by buffers and arenas. Each case runs in its own process, so that other
+//! allocations and previously freed memory do not affect it.
 #![allow(
     clippy::disallowed_methods,
     clippy::unwrap_used,
     missing_docs,
-    reason = "tests of the crate that wraps what is banned elsewhere"
+    reason = "these tests cover the crate that wraps the disallowed APIs"
 )]
 
 use std::collections::VecDeque;
@@ -14,10 +14,10 @@ use bytes::Bytes;
 use tailwater_shards::{DmaBuf, Pack, RunConfig, SharedBuf, footprint, run, usable_cpus};
 
 const TOTAL: usize = 24 << 20;
-/// The process's own pages, come and gone meanwhile, and what glibc loses of buffers below 128 KiB:
-/// up to a sixth. A block that took two would be over it.
+/// The tolerance for the process's other pages and for glibc's fragmentation of buffers below 128 KiB (up to a sixth).
+/// Doubling the cost of a block would exceed it.
 const NOISE: usize = 5 << 20;
-/// What lies around in long-lived small allocations beside: a run's place in its log, say.
+/// The size of a small, long-lived allocation made with each buffer, such as an extent's metadata.
 const BESIDE: usize = 100;
 
 fn resident() -> usize {
@@ -26,8 +26,8 @@ fn resident() -> usize {
     pages * 4096
 }
 
-/// Keeps buffers of a size that come to [`TOTAL`], the oldest always replaced by a new one, until
-/// all have been replaced twice. What they took, and what is counted for them.
+/// Holds [`TOTAL`] bytes in buffers of `len` bytes, replacing the oldest until all have been replaced twice. Returns
+/// the resident and the accounted memory.
 fn kept(len: usize) -> (usize, usize) {
     let before = resident();
     let count = TOTAL / len;
@@ -42,7 +42,7 @@ fn kept(len: usize) -> (usize, usize) {
     (took, (footprint(len) + BESIDE + 16) * buffers.len())
 }
 
-/// The same of parts of a pack, each of which has been written from a buffer of a block.
+/// Like `kept`, for arena entries that are each copied from a block-aligned buffer.
 fn packed(len: usize) -> (usize, usize) {
     let before = resident();
     let mut pack = Pack::new(64 << 10);
@@ -62,16 +62,16 @@ fn packed(len: usize) -> (usize, usize) {
         (parts, kept) = (parts + 1, kept + 1);
     }
     let took = resident() - before;
-    // A part's owner and its place in the list, which is up to half empty.
+    // Add each entry's `Bytes` owner and its slot in the vector, which may be half empty.
     let beside = BESIDE + 16 + 96 + 2 * size_of::<(Bytes, Vec<u8>)>();
     (took, chunks.len() * pack.chunk_bytes() + kept * beside)
 }
 
-/// Says which case a process is for.
+/// The environment variable that selects a child process's case.
 const CASE: &str = "FOOTPRINT_CASE";
 
-/// Not those between: of parts of 16 KiB a pack takes half as much again, and buffers of 16 to 128
-/// KiB up to twice what they are counted with, as glibc puts one where two had been.
+/// The cases. Intermediate sizes are omitted: an arena of 16 KiB entries uses 50% more than is accounted, and buffers
+/// of 16 to 128 KiB up to twice as much, because of glibc fragmentation.
 const CASES: [&str; 5] = [
     "packed 100",
     "packed 1000",
@@ -80,7 +80,7 @@ const CASES: [&str; 5] = [
     "kept 1048576",
 ];
 
-/// In a process of its own, started by the test below; by itself it has nothing to do.
+/// Runs one case in a child process of the test below. Does nothing when run directly.
 #[test]
 fn one_case() {
     let Ok(case) = std::env::var(CASE) else {
@@ -97,7 +97,7 @@ fn one_case() {
                 _ => kept(len),
             };
             println!("took {} of {} KiB", took >> 10, counted >> 10);
-            assert!(took > TOTAL / 2, "{took} bytes are less than what is kept");
+            assert!(took > TOTAL / 2, "{took} resident bytes is less than the retained data");
             assert!(took <= counted + NOISE, "{took} of {counted}");
         }
     });

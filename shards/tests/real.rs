@@ -1,10 +1,10 @@
-//! The glommio engine as it stands on this machine: real threads, rings, files and sockets.
+//! Integration tests of the glommio engine with real threads, io_uring, files and sockets.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
     clippy::unwrap_used,
     missing_docs,
-    reason = "tests of the crate that wraps what is banned elsewhere"
+    reason = "these tests cover the crate that wraps the disallowed APIs"
 )]
 
 mod real {

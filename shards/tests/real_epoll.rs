@@ -1,10 +1,10 @@
-//! The epoll engine as it stands on this machine: real threads, files and sockets, and no ring.
+//! Integration tests of the epoll engine with real threads, files and sockets.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
     clippy::unwrap_used,
     missing_docs,
-    reason = "tests of the crate that wraps what is banned elsewhere"
+    reason = "these tests cover the crate that wraps the disallowed APIs"
 )]
 
 mod real {

@@ -1,20 +1,18 @@
-//! An allocator that keeps freed buffers of a commit's size for the next one.
+//! A global allocator that caches freed I/O buffers per shard thread.
 //!
-//! A commit, a write to a segment and a large frame each want a buffer of some hundred KiB. glibc maps
-//! such memory anew each time, and the kernel clears it page by page while it is filled: a third of
-//! a shard's time when batches are large. So each shard's thread keeps some of what was freed on it, and has
-//! what is new mapped in one call.
+//! WAL writes, segment writes and large frames each need a buffer of a few hundred KiB. glibc maps fresh memory for
+//! each, and the kernel zeroes it one page fault at a time, which takes a third of a shard's time with large batches.
+//! So each shard thread caches some freed buffers, and prefaults new ones in one call.
 //!
-//! A small commit's buffer is aligned to a page. What is freed of such, glibc hardly ever gives out again: it
-//! looks for a page more than is wanted, and small things have settled beside it by then. So nearly each
-//! commit had the heap grow. These are kept, too.
+//! Buffers for small WAL writes are page-aligned. glibc rarely reuses such memory: it searches for one page more than
+//! requested, and by then small allocations have taken the adjacent space. Nearly every WAL write would grow the heap,
+//! so these buffers are cached too.
 //!
 //! Invariants:
-//! - what is kept was allocated by the C library's allocator, aligned to a page, and belongs to the
-//!   thread that keeps it alone;
-//! - a thread keeps [`KEPT_BYTES`] and [`KEPT_COUNT`] at most. At the bound the oldest is given back;
-//! - a kept block serves an allocation at most an eighth smaller than it: what a cache counts is what
-//!   it weighs, but for an eighth.
+//! - A cached buffer comes from the C library's allocator, is page-aligned, and belongs to one thread's cache.
+//! - A thread caches at most [`KEPT_BYTES`] in at most [`KEPT_COUNT`] buffers. At the limit the oldest is freed.
+//! - A cached buffer is reused only for an allocation at most an eighth smaller, so memory accounting by requested size
+//!   is accurate to within an eighth.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::UnsafeCell;
@@ -23,30 +21,30 @@ use std::ptr;
 
 use super::small;
 
-/// What is kept when it is freed. From [`MAPPED_BYTES`] on that is any memory, as the C library maps it
-/// anew each time; below, what is aligned to a page.
+/// The range of allocation sizes that are cached. From [`MAPPED_BYTES`] up, all allocations qualify, because the C
+/// library would map each one afresh. Below that, only page-aligned ones do.
 const BUFFER_BYTES: std::ops::RangeInclusive<usize> = PAGE_BYTES..=2 << 20;
 const MAPPED_BYTES: usize = 128 << 10;
 const KEPT_BYTES: usize = 5 << 20;
 const KEPT_COUNT: usize = 32;
 const PAGE_BYTES: usize = 4096;
 
-/// The program's allocator, to be declared `#[global_allocator]`: the system's, but for buffers and small
-/// blocks on the threads of shards.
+/// The allocator to declare as `#[global_allocator]`. Wraps the system allocator with per-thread caches for I/O buffers
+/// and small allocations on shard threads.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct Recycling;
 
-/// One thread's, the oldest first.
+/// One thread's cache of freed buffers, oldest first.
 struct Kept {
     is_on: bool,
     bytes: usize,
     count: usize,
-    /// Each with what it holds.
+    /// The address and usable size of each cached buffer.
     blocks: [(*mut u8, usize); KEPT_COUNT],
 }
 
 thread_local! {
-    // Without a destructor, so that it may be used while a thread ends.
+    // Has no destructor, so it stays usable during thread exit.
     static KEPT: UnsafeCell<Kept> = const {
         UnsafeCell::new(Kept {
             is_on: false,
@@ -57,7 +55,7 @@ thread_local! {
     };
 }
 
-/// Has this thread keep buffers from now on, until the guard is dropped, which gives them back.
+/// Enables caching on this thread until the guard is dropped, which frees the cached memory.
 pub(crate) fn keep_buffers() -> KeepsBuffers {
     with_kept(|kept| kept.is_on = true);
     small::keep(true);
@@ -79,19 +77,19 @@ impl Drop for KeepsBuffers {
 }
 
 fn with_kept<T>(work: impl FnOnce(&mut Kept) -> T) -> T {
-    // SAFETY: of this thread alone; nothing that `work` does in this file allocates, so no second
-    // reference exists meanwhile.
+    // SAFETY: the cache is thread-local, and no `work` closure in this file allocates, so there is no reentrant second
+    // reference.
     KEPT.with(|kept| work(unsafe { &mut *kept.get() }))
 }
 
-/// What a block of the C library's allocator holds.
+/// Returns the usable size of an allocation from the C library's allocator.
 fn usable(block: *mut u8) -> usize {
-    // SAFETY: `block` came from that allocator and is not freed.
+    // SAFETY: `block` came from that allocator and has not been freed.
     unsafe { libc::malloc_usable_size(block.cast::<c_void>()) }
 }
 
 impl Kept {
-    /// The block that was freed last, of those that hold `bytes` and are not much larger.
+    /// Removes and returns the most recently freed buffer that holds `bytes` and is not much larger.
     fn take(&mut self, bytes: usize) -> Option<*mut u8> {
         let fits = bytes..=bytes + bytes / 8 + PAGE_BYTES;
         let mut kept = self.blocks[..self.count].iter();
@@ -99,7 +97,7 @@ impl Kept {
         Some(self.remove(at))
     }
 
-    /// Takes a block that was freed; false if it is to be given back instead.
+    /// Caches a freed buffer. Returns false if the caller must free it instead.
     fn put(&mut self, block: *mut u8) -> bool {
         if !self.is_on || !block.addr().is_multiple_of(PAGE_BYTES) {
             return false;
@@ -116,7 +114,7 @@ impl Kept {
 
     fn give_back_oldest(&mut self) {
         let block = self.remove(0);
-        // SAFETY: it came from the C library's allocator, and nobody has it any more.
+        // SAFETY: the buffer came from the C library's allocator and is no longer referenced.
         unsafe { libc::free(block.cast::<c_void>()) };
     }
 
@@ -129,10 +127,10 @@ impl Kept {
     }
 }
 
-/// Has the kernel map all pages of a new buffer in one call: it is about to be filled, which takes half as
-/// long again with a fault for each page. So it is where the kernel cannot, before 5.14.
+/// Prefaults all pages of a new buffer in one call. The buffer is about to be filled, which takes 50% longer with one
+/// fault per page. Has no effect before Linux 5.14.
 fn have_mapped(block: *mut c_void, bytes: usize) {
-    // SAFETY: the pages belong to the block, and what is in them stays.
+    // SAFETY: the pages belong to the allocation, and their contents do not change.
     let _ = unsafe { libc::madvise(block, bytes, libc::MADV_POPULATE_WRITE) };
 }
 
@@ -140,24 +138,24 @@ fn is_small(layout: Layout) -> bool {
     small::class_of(layout.size(), layout.align()).is_some()
 }
 
-/// Where [`Recycling`] does more than the system's allocator.
+/// Returns whether [`Recycling`] treats this layout as a cacheable buffer.
 fn is_buffer(layout: Layout) -> bool {
     let is_aligned = layout.align() == PAGE_BYTES;
     let is_mapped = layout.size() >= MAPPED_BYTES && layout.align() < PAGE_BYTES;
     BUFFER_BYTES.contains(&layout.size()) && (is_aligned || is_mapped)
 }
 
-// SAFETY: blocks of buffers are the C library's, aligned to a page and so to what the layout wants, hold
-// as much as the layout says, and are freed as such, or kept by nobody but one thread until they are
-// given out again; so are small ones, which are aligned as it aligns all. Of all others the system's
-// allocator takes care. Which it is follows from the layout alone, the same for the allocation and its end.
+// SAFETY: buffers come from the C library, are page-aligned (which satisfies the layout) and are at least as large as
+// the layout. They are either freed to the C library or held by exactly one thread's cache until reused. The same holds
+// for small allocations, which have malloc's default alignment. Everything else goes to the system allocator. The
+// category depends only on the layout, so allocation and deallocation agree on it.
 unsafe impl GlobalAlloc for Recycling {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         if let Some(class) = small::class_of(layout.size(), layout.align()) {
             return small::alloc(class);
         }
         if !is_buffer(layout) {
-            // SAFETY: as of the caller.
+            // SAFETY: the caller upholds the `GlobalAlloc` contract.
             return unsafe { System.alloc(layout) };
         }
         let (kept, is_shard) = with_kept(|kept| (kept.take(layout.size()), kept.is_on));
@@ -165,7 +163,7 @@ unsafe impl GlobalAlloc for Recycling {
             return block;
         }
         let mut block = ptr::null_mut();
-        // SAFETY: it writes where a block is, aligned to a power of two.
+        // SAFETY: the output pointer is valid, and the alignment is a power of two.
         let failed = unsafe { libc::posix_memalign(&raw mut block, PAGE_BYTES, layout.size()) };
         if failed != 0 {
             return ptr::null_mut();
@@ -178,10 +176,10 @@ unsafe impl GlobalAlloc for Recycling {
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         if let Some(class) = small::class_of(layout.size(), layout.align()) {
-            // SAFETY: as of the caller; the class follows from the layout.
+            // SAFETY: the caller upholds the `GlobalAlloc` contract, and the size class follows from the layout.
             unsafe { small::dealloc(block, class) }
         } else if !is_buffer(layout) {
-            // SAFETY: as of the caller.
+            // SAFETY: the caller upholds the `GlobalAlloc` contract.
             unsafe { System.dealloc(block, layout) }
         } else if !with_kept(|kept| kept.put(block)) {
             // SAFETY: all buffers come from the C library's allocator.
@@ -191,36 +189,36 @@ unsafe impl GlobalAlloc for Recycling {
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         if !is_buffer(layout) && !is_small(layout) {
-            // SAFETY: as of the caller.
+            // SAFETY: the caller upholds the `GlobalAlloc` contract.
             return unsafe { System.alloc_zeroed(layout) };
         }
-        // SAFETY: as of the caller.
+        // SAFETY: the caller upholds the `GlobalAlloc` contract.
         let block = unsafe { self.alloc(layout) };
         if !block.is_null() {
-            // SAFETY: it holds as much.
+            // SAFETY: the allocation holds `layout.size()` bytes.
             unsafe { ptr::write_bytes(block, 0, layout.size()) };
         }
         block
     }
 
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        // SAFETY: the caller's size is not 0 and does not overflow.
+        // SAFETY: the caller guarantees that `size` is nonzero and does not overflow.
         let new = unsafe { Layout::from_size_align_unchecked(size, layout.align()) };
         let class = |layout: Layout| small::class_of(layout.size(), layout.align());
         match (class(layout), class(new)) {
             (None, None) if !is_buffer(layout) && !is_buffer(new) => {
-                // SAFETY: as of the caller.
+                // SAFETY: the caller upholds the `GlobalAlloc` contract.
                 return unsafe { System.realloc(block, layout, size) };
             }
             (Some(old), Some(new)) if old == new => return block,
             _ => {}
         }
-        // SAFETY: as of the caller.
+        // SAFETY: the caller upholds the `GlobalAlloc` contract.
         let moved = unsafe { self.alloc(new) };
         if !moved.is_null() {
-            // SAFETY: both hold as much, and are two.
+            // SAFETY: both allocations hold the copied length, and they are distinct.
             unsafe { ptr::copy_nonoverlapping(block, moved, layout.size().min(size)) };
-            // SAFETY: as of the caller, who has the new one now.
+            // SAFETY: the caller owns `block` with this layout, and uses the new allocation from now on.
             unsafe { self.dealloc(block, layout) };
         }
         moved
@@ -238,16 +236,16 @@ mod tests {
     }
 
     fn new(bytes: usize) -> *mut u8 {
-        // SAFETY: it is not empty.
+        // SAFETY: the size is nonzero.
         let block = unsafe { Recycling.alloc(layout(bytes, 1)) };
         assert!(!block.is_null());
-        // SAFETY: it holds as much.
+        // SAFETY: the allocation holds `bytes` bytes.
         unsafe { block.write_bytes(7, bytes) };
         block
     }
 
     fn free(block: *mut u8, bytes: usize) {
-        // SAFETY: allocated by `new` with as many.
+        // SAFETY: `new` allocated it with the same size.
         unsafe { Recycling.dealloc(block, layout(bytes, 1)) };
     }
 
@@ -262,22 +260,22 @@ mod tests {
         free(first, MIB);
         assert_eq!(kept().0, 1);
         let smaller = new(MIB / 2);
-        assert_ne!(smaller, first, "half of it would lie idle");
+        assert_ne!(smaller, first, "reuse would waste half of the buffer");
         let second = new(MIB - 50_000);
         assert_eq!(second, first);
         assert_eq!(kept(), (0, 0));
         free(second, MIB - 50_000);
         free(smaller, MIB / 2);
-        // SAFETY: it is not empty, and ends below.
+        // SAFETY: the size is nonzero, and the allocation is freed below.
         let zeroed = unsafe { Recycling.alloc_zeroed(layout(MIB, 4096)) };
         assert_eq!(zeroed, first);
-        // SAFETY: it holds a MiB, all of it written.
+        // SAFETY: the allocation holds 1 MiB, all initialized.
         let bytes = unsafe { std::slice::from_raw_parts(zeroed, MIB) };
         assert!(bytes.iter().all(|byte| *byte == 0));
-        // SAFETY: allocated so.
+        // SAFETY: it was allocated with this layout.
         unsafe { Recycling.dealloc(zeroed, layout(MIB, 4096)) };
         drop(keeps);
-        assert_eq!(kept(), (0, 0), "all is given back");
+        assert_eq!(kept(), (0, 0), "dropping the guard empties the cache");
     }
 
     #[test]
@@ -318,12 +316,12 @@ mod tests {
             200_000,
             500,
         ] {
-            // SAFETY: allocated with `bytes`.
+            // SAFETY: `block` was allocated with size `bytes`.
             block = unsafe { Recycling.realloc(block, layout(bytes, 1), next) };
-            // SAFETY: both hold as much.
+            // SAFETY: both the old and the new allocation hold this many bytes.
             let same = unsafe { std::slice::from_raw_parts(block, bytes.min(next)) };
             assert!(same.iter().all(|byte| *byte == 7));
-            // SAFETY: it holds as much.
+            // SAFETY: the allocation holds `next` bytes.
             unsafe { block.write_bytes(7, next) };
             bytes = next;
         }

@@ -1,40 +1,39 @@
-//! Small blocks that a shard's thread has freed, within reach for its next ones of their size.
+//! A per-thread cache of small allocations, with one free list per size class.
 //!
-//! A request takes some ten of them. glibc keeps seven of a size at hand, and none over a KiB: with many
-//! requests on their way nearly each allocation and each end of one went to its heap, a tenth of all
-//! instructions.
+//! A request makes about ten small allocations. glibc's thread cache holds only seven per size and none over 1 KiB.
+//! With many requests in flight, nearly every malloc and free went to the heap, which cost a tenth of all instructions.
 //!
-//! Invariants: a block holds what its class says, whichever thread allocated it; what is kept belongs to the
-//! thread that keeps it alone; a thread keeps [`KEPT_BYTES`] at most, and [`KEPT_BYTES_OF_CLASS`] of a class.
-//! At the bound a block is freed.
+//! Invariants: an allocation has the full size of its class, whichever thread allocated it. A cached allocation belongs
+//! to one thread's cache. A thread caches at most [`KEPT_BYTES`] in total and [`KEPT_BYTES_OF_CLASS`] per class; beyond
+//! that, allocations are freed.
 
 use std::cell::UnsafeCell;
 use std::ffi::c_void;
 use std::ptr;
 
-/// Sizes are rounded up to a multiple of this.
+/// The size class granularity: sizes are rounded up to a multiple of this.
 const CLASS_BYTES: usize = 32;
 
-/// The largest block that is kept here.
+/// The largest allocation that is cached here.
 const SMALL_BYTES_MAX: usize = 2048;
 const CLASSES: usize = SMALL_BYTES_MAX / CLASS_BYTES;
 
 const KEPT_BYTES: usize = 1 << 20;
 const KEPT_BYTES_OF_CLASS: usize = 256 << 10;
 
-/// What the C library aligns each block to.
+/// The alignment that malloc guarantees.
 const ALIGN: usize = 16;
 
-/// One thread's. Each kept block begins with the address of the next of its class.
+/// One thread's free lists. Each cached allocation starts with a pointer to the next one in its class.
 struct Kept {
-    /// What it may keep beyond what it has.
+    /// Remaining cache capacity, in bytes.
     room: usize,
     first: [*mut u8; CLASSES],
     of_class: [usize; CLASSES],
 }
 
 thread_local! {
-    // Without a destructor, so that it may be used while a thread ends.
+    // Has no destructor, so it stays usable during thread exit.
     static KEPT: UnsafeCell<Kept> = const {
         UnsafeCell::new(Kept {
             room: 0,
@@ -45,12 +44,12 @@ thread_local! {
 }
 
 fn with_kept<T>(work: impl FnOnce(&mut Kept) -> T) -> T {
-    // SAFETY: of this thread alone; nothing that `work` does in this file allocates, so no second
-    // reference exists meanwhile.
+    // SAFETY: the cache is thread-local, and no `work` closure in this file allocates, so there is no reentrant second
+    // reference.
     KEPT.with(|kept| work(unsafe { &mut *kept.get() }))
 }
 
-/// The class of a block, if it is one of these. No block is empty.
+/// Returns the size class of an allocation, or `None` if it is too large or overaligned. `bytes` must be nonzero.
 pub(super) fn class_of(bytes: usize, align: usize) -> Option<usize> {
     (bytes <= SMALL_BYTES_MAX && align <= ALIGN).then(|| (bytes - 1) / CLASS_BYTES)
 }
@@ -59,45 +58,45 @@ fn bytes_of(class: usize) -> usize {
     (class + 1) * CLASS_BYTES
 }
 
-/// Keeps what is freed on this thread, or gives all of it back and keeps no more.
+/// Empties this thread's cache, then enables or disables it.
 pub(super) fn keep(is_on: bool) {
     with_kept(|kept| {
         while let Some(class) = kept.first.iter().position(|block| !block.is_null()) {
             let block = kept.take(class);
-            // SAFETY: it came from the C library's allocator, and nobody has it any more.
+            // SAFETY: the pointer came from the C library's allocator and is no longer referenced.
             unsafe { libc::free(block.cast::<c_void>()) };
         }
         kept.room = if is_on { KEPT_BYTES } else { 0 };
     });
 }
 
-/// A block of that class; null if there is no memory.
+/// Allocates from size class `class`. Returns null if out of memory.
 pub(super) fn alloc(class: usize) -> *mut u8 {
     let block = with_kept(|kept| kept.take(class));
     if !block.is_null() {
         return block;
     }
-    // SAFETY: it takes any number.
+    // SAFETY: `malloc` accepts any size.
     unsafe { libc::malloc(bytes_of(class)) }.cast()
 }
 
-/// Takes back a block of that class.
+/// Caches or frees an allocation of size class `class`.
 ///
 /// # Safety
-/// It came from [`alloc`] with the same class, and nobody uses it any more.
+/// `block` must come from [`alloc`] with the same class and must no longer be used.
 pub(super) unsafe fn dealloc(block: *mut u8, class: usize) {
     if !with_kept(|kept| kept.put(block, class)) {
-        // SAFETY: it came from the C library's allocator.
+        // SAFETY: the pointer came from the C library's allocator.
         unsafe { libc::free(block.cast::<c_void>()) };
     }
 }
 
 impl Kept {
-    /// Null if there is none.
+    /// Pops a cached allocation, or returns null if the class has none.
     fn take(&mut self, class: usize) -> *mut u8 {
         let block = self.first[class];
         if !block.is_null() {
-            // SAFETY: a kept block begins with the next one's address, and is aligned for it.
+            // SAFETY: a cached allocation starts with an aligned pointer to the next one.
             self.first[class] = unsafe { block.cast::<*mut u8>().read() };
             self.of_class[class] -= bytes_of(class);
             self.room += bytes_of(class);
@@ -105,13 +104,13 @@ impl Kept {
         block
     }
 
-    /// False if it is to be freed instead.
+    /// Caches an allocation. Returns false if the caller must free it instead.
     fn put(&mut self, block: *mut u8, class: usize) -> bool {
         let bytes = bytes_of(class);
         if bytes > self.room || self.of_class[class] + bytes > KEPT_BYTES_OF_CLASS {
             return false;
         }
-        // SAFETY: nobody uses the block; it holds an address, and is aligned for one.
+        // SAFETY: the allocation is unused, and is large and aligned enough for a pointer.
         unsafe { block.cast::<*mut u8>().write(self.first[class]) };
         self.first[class] = block;
         self.of_class[class] += bytes;
@@ -129,7 +128,7 @@ mod tests {
     }
 
     fn free(block: *mut u8, class: usize) {
-        // SAFETY: each test gives back what it was given, once.
+        // SAFETY: each test frees each of its allocations once.
         unsafe { dealloc(block, class) };
     }
 
@@ -159,6 +158,6 @@ mod tests {
         keep(false);
         assert_eq!(kept(), 0);
         free(alloc(0), 0);
-        assert_eq!(kept(), 0, "nothing is kept any more");
+        assert_eq!(kept(), 0, "a disabled cache stays empty");
     }
 }

@@ -1,10 +1,10 @@
-//! Where memory goes back to that only its own shard may free.
+//! Remote-free lists for memory that only its owning shard may free.
 //!
-//! Each glommio shard has a [`Home`]. What is dropped on another thread is put on its list and
-//! freed by the shard at its next I/O, or when it is woken because much has gathered.
+//! Each non-simulated shard has a [`Home`]. A buffer dropped on another thread is put on the list. The owner frees it
+//! at its next I/O, or when woken because the list has grown large.
 //!
-//! Invariants: a payload is taken apart only on its home's thread. When the shard has ended,
-//! what still comes back is leaked: nothing can say that the ring has let go of it.
+//! Invariants: a payload is dropped only on its owner's thread. Payloads that arrive after the shard has exited are
+//! leaked, because io_uring may still reference them.
 
 use std::collections::BTreeMap;
 use std::mem::ManuallyDrop;
@@ -17,14 +17,14 @@ use glommio::io::{DmaBuffer, ReadResult};
 
 use crate::engine::here::ThreadMark;
 
-/// Bytes on the list that make it worth waking the shard to free them.
+/// The list size, in bytes, at which the owning shard is woken to free it.
 const WAKE_BYTES: usize = 1 << 20;
 
-/// What goes home.
+/// Memory that must be freed on its owning shard.
 pub(crate) enum Payload {
-    /// Held by a frozen buffer, and by writes of it in flight.
+    /// A frozen buffer, also referenced by its in-flight writes.
     Written(Rc<DmaBuffer>),
-    /// The result of a read: it may lie in the ring's registered memory.
+    /// The result of a read, which may be in io_uring registered memory.
     Read(ReadResult),
 }
 
@@ -44,23 +44,21 @@ impl Payload {
     }
 }
 
-/// A payload on its way home: not to be touched before it is there.
+/// A payload queued for its owning shard. Other threads may only move it.
 struct InTransit(ManuallyDrop<Payload>);
 
-// SAFETY: nothing is done with the payload away from home but moving it; it is taken out by
-// `Home::free`, on the home's thread, or leaked.
+// SAFETY: other threads only move the payload. It is either unwrapped by `Home::free` on the owner's thread, or leaked.
 unsafe impl Send for InTransit {}
 
-/// The list of one shard.
+/// One shard's remote-free list, and the index of its live buffers.
 pub(crate) struct Home {
     thread: ThreadMark,
-    /// Bytes on the list, so that the shard need not take the lock to see that there are none.
+    /// Bytes on the list. Lets the shard see that the list is empty without locking.
     waiting_bytes: AtomicUsize,
-    /// None when the shard has ended. Bounded by what the shard has allocated.
+    /// `None` after the shard has exited. Bounded by what the shard has allocated.
     list: Mutex<Option<List>>,
-    /// Address and length of every payload that is lent out, and of every chunk of a
-    /// [`Pack`](super::Pack). Locked at home, and elsewhere only for as long as it takes to take one
-    /// out.
+    /// The address and length of every shared payload and of every [`Pack`](super::Pack) chunk. Other threads lock it
+    /// only briefly, to remove an entry.
     lent: Mutex<BTreeMap<usize, usize>>,
 }
 
@@ -71,7 +69,7 @@ struct List {
 }
 
 impl Home {
-    /// The home of the shard that runs on this thread.
+    /// Creates the list for the shard on this thread.
     pub(crate) fn here() -> Arc<Home> {
         Arc::new(Home {
             thread: ThreadMark::of_this_thread(),
@@ -81,7 +79,7 @@ impl Home {
         })
     }
 
-    /// The payload's bytes may be held by others from now on.
+    /// Registers a payload whose bytes may now be shared.
     fn lend(&self, payload: &[u8]) {
         self.lend_at(payload.as_ptr().addr(), payload.len());
     }
@@ -100,14 +98,14 @@ impl Home {
         lent.remove(&address);
     }
 
-    /// Whether a payload at that address is lent out.
+    /// Returns whether a payload is registered at `address`.
     #[cfg(test)]
     pub(crate) fn is_lent(&self, address: usize) -> bool {
         let lent = self.lent.lock().unwrap_or_else(PoisonError::into_inner);
         lent.contains_key(&address)
     }
 
-    /// The memory that those bytes keep alive: its address and length.
+    /// Returns the address and length of the registered allocation that contains `bytes`.
     pub(crate) fn allocation_of(&self, bytes: &[u8]) -> Option<(usize, usize)> {
         let lent = self.lent.lock().unwrap_or_else(PoisonError::into_inner);
         let at = bytes.as_ptr().addr();
@@ -115,9 +113,9 @@ impl Home {
         (at + bytes.len() <= begin + len).then_some((*begin, *len))
     }
 
-    /// Frees what has come back. Cheap when nothing has.
+    /// Frees the queued payloads. Cheap when there are none.
     pub(crate) fn free(&self) {
-        assert!(self.thread.is_here(), "only at home");
+        assert!(self.thread.is_here(), "must run on the owning shard");
         if self.waiting_bytes.load(Ordering::Acquire) == 0 {
             return;
         }
@@ -132,14 +130,14 @@ impl Home {
         }
     }
 
-    /// Frees all, and leaks whatever comes later: the shard ends.
+    /// Frees the queued payloads at shard exit. Payloads that arrive later are leaked.
     pub(crate) fn close(&self) {
         self.free();
         let mut list = self.list.lock().unwrap_or_else(PoisonError::into_inner);
         *list = None;
     }
 
-    /// Ready when so much has gathered that the shard should free it now.
+    /// Returns `Ready` when the list is large enough that the shard should free it now.
     pub(crate) fn poll_due(&self, cx: &mut Context<'_>) -> Poll<()> {
         let mut list = self.list.lock().unwrap_or_else(PoisonError::into_inner);
         if self.waiting_bytes.load(Ordering::Acquire) >= WAKE_BYTES {
@@ -171,23 +169,22 @@ impl Home {
     }
 }
 
-/// Whose a payload is.
+/// The owner of a payload.
 #[derive(Clone)]
 pub(crate) enum HomeRef {
-    /// A glommio shard's.
+    /// A non-simulated shard.
     Shard(Arc<Home>),
-    /// Nobody's: frozen outside a glommio shard, so no ring ever sees it and no second `Rc` of
-    /// it is ever made.
+    /// No owner: the buffer was frozen outside such a shard, so io_uring never sees it and its `Rc` is never cloned.
     Nobody,
 }
 
 impl HomeRef {
-    /// The home of the shard that runs here.
+    /// Returns the current shard as an owner.
     pub(crate) fn current() -> HomeRef {
         crate::engine::current_home().map_or(HomeRef::Nobody, HomeRef::Shard)
     }
 
-    /// Whether this is the shard whose ring may see the payload.
+    /// Returns whether the current shard is the owner, and so may submit the payload for I/O.
     pub(crate) fn is_this_shard(&self) -> bool {
         match self {
             HomeRef::Shard(home) => home.thread.is_here(),
@@ -195,28 +192,28 @@ impl HomeRef {
         }
     }
 
-    /// The payload's bytes are lent out from now on, until it is given back.
+    /// Registers the payload as shared until it is released.
     pub(crate) fn lend(&self, payload: &[u8]) {
         if let HomeRef::Shard(home) = self {
             home.lend(payload);
         }
     }
 
-    /// So many bytes at that address may be held by others, until their loan ends.
+    /// Registers `bytes` bytes at `address` as shared until they are unregistered.
     pub(crate) fn lend_at(&self, address: usize, bytes: usize) {
         if let HomeRef::Shard(home) = self {
             home.lend_at(address, bytes);
         }
     }
 
-    /// Nobody holds what is there any more; from any thread.
+    /// Unregisters the allocation at `address`. May be called from any thread.
     pub(crate) fn end_loan_at(&self, address: usize) {
         if let HomeRef::Shard(home) = self {
             home.end_loan_at(address);
         }
     }
 
-    /// Frees the payload if this is its home, else sends it there.
+    /// Frees the payload if called on the owning shard, and otherwise queues it for that shard.
     pub(crate) fn give_back(&self, payload: Payload) {
         match self {
             HomeRef::Shard(home) if !home.thread.is_here() => home.put(payload),

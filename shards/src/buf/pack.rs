@@ -1,12 +1,11 @@
-//! Memory that many small things share.
+//! An arena that stores many small copies in shared chunks.
 //!
-//! An aligned buffer of one block takes two to three blocks of the allocator's memory, however
-//! little of it is wanted. A [`Pack`] keeps copies of what is wanted, one behind the other, in
-//! chunks that take what they say.
+//! An aligned one-block buffer costs two to three blocks of heap, however little of it is used. A [`Pack`] instead
+//! copies the useful bytes back to back into chunks that have no such overhead.
 //!
-//! Invariants: a chunk never grows, so that no byte of it ever moves; it is free when everything
-//! in it is gone and the pack has begun another, on whichever shard. Until then
-//! [`allocation_of`](super::allocation_of) tells of it for everything in it.
+//! Invariants: a chunk never grows, so its bytes never move. A chunk is freed, on any shard, once all its slices are
+//! dropped and the arena has moved on to another chunk. Until then, [`allocation_of`](super::allocation_of) returns the
+//! chunk for each of its slices.
 
 use std::fmt;
 use std::sync::Arc;
@@ -15,53 +14,52 @@ use bytes::{Bytes, BytesMut};
 
 use super::home::HomeRef;
 
-/// The largest part of a chunk that one thing may take, as a divisor: so the end of a chunk, where
-/// the next did not fit, is less than that.
+/// One entry may use at most 1/`PART_DIVISOR` of a chunk, which also limits the space wasted at the chunk's end.
 const PART_DIVISOR: usize = 4;
 
-/// Up to this length the C library copies with vector instructions, beyond it with `rep movsb`. From memory just
-/// written that is slower, and valgrind counts each of its bytes: docs/decisions/small-requests.md.
+/// Up to this length the C library copies with vector instructions, and beyond it with `rep movsb`. The latter is
+/// slower on recently written memory, and valgrind counts it per byte: see docs/decisions/small-requests.md.
 const COPY_STEP_BYTES: usize = 2048;
 
-/// Copies of small things, in chunks of one size.
+/// An arena of small byte strings, stored in fixed-size chunks.
 pub struct Pack {
     chunk_bytes: usize,
     open: Option<Chunk>,
 }
 
-/// As with a [`Part`], the loan goes first.
+/// The chunk being filled. As in [`Part`], the registration must be dropped before the bytes.
 struct Chunk {
     loan: Arc<Loan>,
-    /// Its free end.
+    /// The unused remainder of the chunk.
     rest: BytesMut,
 }
 
-/// Something that was put into a [`Pack`].
+/// The result of copying bytes into a [`Pack`].
 pub struct Packed {
-    /// The copy.
+    /// The copied bytes.
     pub bytes: Bytes,
-    /// It is the first of a chunk.
+    /// Whether this copy started a new chunk.
     pub is_first: bool,
 }
 
-/// Tells the home shard where a chunk is, until everything in it is gone.
+/// Keeps a chunk registered with its owning shard until all its slices are dropped.
 struct Loan {
     address: usize,
     home: HomeRef,
 }
 
-/// A part of a chunk. The loan goes before the bytes: an address is not used again before it is
-/// forgotten.
+/// A slice of a chunk. The registration is dropped before the bytes, so an address is never reused while it is still
+/// registered.
 struct Part {
     _loan: Arc<Loan>,
     bytes: Bytes,
 }
 
 impl Pack {
-    /// Chunks of so many bytes each.
+    /// Creates an arena with chunks of `chunk_bytes` bytes.
     ///
     /// # Panics
-    /// When that is nothing.
+    /// If `chunk_bytes` is 0.
     #[must_use]
     pub fn new(chunk_bytes: usize) -> Self {
         assert!(chunk_bytes > 0, "a chunk has at least one byte");
@@ -71,26 +69,26 @@ impl Pack {
         }
     }
 
-    /// What a chunk takes.
+    /// Returns the chunk size in bytes.
     #[must_use]
     pub fn chunk_bytes(&self) -> usize {
         self.chunk_bytes
     }
 
-    /// The largest thing that is put into one.
+    /// Returns the maximum size of one entry.
     #[must_use]
     pub fn part_bytes_max(&self) -> usize {
         self.chunk_bytes / PART_DIVISOR
     }
 
-    /// Copies `bytes` behind what was put in last, or into a new chunk where they do not fit.
+    /// Appends a copy of `bytes` to the current chunk, or to a new chunk if it does not fit.
     ///
     /// # Panics
-    /// When they are more than [`Self::part_bytes_max`], or none.
+    /// If `bytes` is empty or longer than [`Self::part_bytes_max`].
     pub fn put(&mut self, bytes: &[u8]) -> Packed {
         assert!(
             (1..=self.part_bytes_max()).contains(&bytes.len()),
-            "{} bytes for a chunk of {}",
+            "invalid entry size {} for a chunk of {} bytes",
             bytes.len(),
             self.chunk_bytes
         );

@@ -1,26 +1,27 @@
-//! Small buffers that are filled again when their last write has ended.
+//! A pool of small write buffers that are reused once their last write has completed.
 //!
-//! Invariant: behind what was gathered into it last, a buffer is all zeros. So little has to be cleared.
+//! Invariant: a pooled buffer is all zeros after its last contents, so reuse has little to clear.
 
 use std::rc::Rc;
 use std::sync::Arc;
 
 use super::{DmaBuf, SharedBuf};
 
-/// So many buffers are kept, of this size at most. At the bound the oldest goes.
+/// Limits on the number and size of pooled buffers. When the pool is full, the oldest buffer is dropped.
 const COUNT_MAX: usize = 16;
 const BYTES_MAX: usize = 32 << 10;
 
-/// See the module. Stays on one shard.
+/// A pool of reusable write buffers, local to one shard.
 #[derive(Debug, Default)]
 pub struct Spares {
-    /// Each with where its zeros begin.
+    /// Each buffer, with the position from which it is all zeros.
     kept: Vec<(SharedBuf, usize)>,
     _shard: std::marker::PhantomData<Rc<()>>,
 }
 
 impl Spares {
-    /// As [`DmaBuf::gathered`], and frozen after `finish` has had the head and the pieces.
+    /// Like [`DmaBuf::gathered`], but reuses a buffer if possible. Calls `finish` on the head and the pieces, then
+    /// freezes the buffer.
     pub fn gathered<'a, T>(
         &mut self,
         len: usize,

@@ -1,4 +1,4 @@
-//! Where a buffer's memory is freed. What buffers are for is tested with files.
+//! Tests of where buffer memory is freed. I/O from buffers is covered by the file tests.
 
 use std::rc::{Rc, Weak};
 use std::thread;
@@ -97,7 +97,7 @@ fn a_slice_tells_the_memory_that_it_keeps_as_long_as_that_lives() {
         assert!(allocation_of(&kept).is_some(), "a slice is left");
         thread::spawn(move || drop(kept)).join().unwrap();
         current_home().unwrap().free();
-        // Looked up by its address alone: the memory is gone.
+        // Look it up by address, because the memory has been freed.
         assert!(!current_home().unwrap().is_lent(address.addr()));
     });
 }
@@ -129,7 +129,7 @@ fn parts_of_a_pack_are_copies_that_never_move_and_tell_of_their_chunk_until_the_
                 assert_eq!((&bytes[..], allocation_of(bytes)), (&source[..], Some(of)));
             }
         }
-        // The last chunk is the pack's until it begins another.
+        // The arena references its last chunk until it starts another.
         drop(pack);
         let addresses: Vec<_> = parts
             .iter()
@@ -141,7 +141,7 @@ fn parts_of_a_pack_are_copies_that_never_move_and_tell_of_their_chunk_until_the_
     });
 }
 
-/// Bytes in the chunk that was begun last.
+/// Returns the bytes used in the most recent chunk.
 fn used(chunks: &[Vec<(Vec<u8>, bytes::Bytes)>]) -> usize {
     let last = chunks.last().into_iter().flatten();
     last.map(|(_, bytes)| bytes.len()).sum()

@@ -1,4 +1,4 @@
-//! What every engine with a kernel does alike with an open file.
+//! File operations shared by all non-simulated engines.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -9,7 +9,7 @@ use rustix::fs::{FallocateFlags, FlockOperation};
 use super::names;
 use crate::buf::BLOCK_BYTES;
 
-/// A file's descriptor, for the calls that no engine has a way of its own for.
+/// A file descriptor, for the calls that are the same in every engine.
 pub(crate) struct Descriptor<'a>(pub(super) BorrowedFd<'a>);
 
 impl Descriptor<'_> {
@@ -22,13 +22,13 @@ impl Descriptor<'_> {
     }
 
     pub(crate) async fn size(self) -> io::Result<u64> {
-        // Of an open file this is answered from memory.
+        // `fstat` on an open file is served from memory, so it does not block.
         u64::try_from(rustix::fs::fstat(self.0)?.st_size).map_err(io::Error::other)
     }
 
     pub(crate) async fn truncate(self, len: u64) -> io::Result<()> {
-        // Its own descriptor: when this future and the file are dropped before the blocking
-        // thread comes to it, the number may belong to another file.
+        // Duplicate the descriptor. If this future and the file are dropped before the blocking thread runs the call,
+        // the original number may already refer to another file.
         let fd = self.0.try_clone_to_owned()?;
         names::off_loop(move || Ok(rustix::fs::ftruncate(fd, len)?)).await
     }
@@ -39,7 +39,7 @@ impl Descriptor<'_> {
     }
 }
 
-/// Reads `len` bytes at `pos`, or up to the file's end, by as many calls of `once` as that takes.
+/// Reads `len` bytes at `pos`, or up to the end of the file, calling `once` as often as needed.
 pub(super) async fn read_all(
     pos: u64,
     len: usize,
@@ -49,7 +49,7 @@ pub(super) async fn read_all(
         home.free();
     }
     let mut whole = once(pos, len).await?;
-    // Short at a block's end: the end of the file, or a read that the kernel split.
+    // A short read that ends on a block boundary is either the end of the file or a read that the kernel split.
     while (1..len).contains(&whole.len()) && whole.len().is_multiple_of(BLOCK_BYTES) {
         let next = once(pos + whole.len() as u64, len - whole.len()).await?;
         if next.is_empty() {
@@ -60,11 +60,11 @@ pub(super) async fn read_all(
     Ok(whole)
 }
 
-/// Whether all of the buffer was written. A direct write stops short when the disk is full within it.
+/// Checks that the whole buffer was written. A direct write is short if the disk fills up during it.
 pub(super) fn check_whole(written: usize, pos: u64, buf: &[u8]) -> io::Result<()> {
     if written == buf.len() {
         return Ok(());
     }
-    let sentence = format!("{written} of {} bytes written at {pos}", buf.len());
+    let sentence = format!("short write: {written} of {} bytes written at position {pos}", buf.len());
     Err(io::Error::new(io::ErrorKind::StorageFull, sentence))
 }

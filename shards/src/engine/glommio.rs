@@ -1,20 +1,19 @@
-//! The engine of production: a glommio executor pinned to each shard's processor.
+//! The glommio engine: one glommio executor pinned to each shard's CPU.
 //!
-//! Owns everything that names glommio, but for the buffers it writes from. Must not know what
-//! the shards are for.
+//! All use of glommio is in this module, except for its buffer types.
 //!
-//! What glommio 0.9 asks of us, and where it is met:
-//! - a panic ends its executor: every spawn catches (facade), and so does the shard's thread;
-//! - `spawn_local` would run the task inside the call: tasks go through the queue instead;
-//! - its wakers may not be dropped on other threads while the task's handle goes away: tasks
-//!   get wakers of ours ([`wake`]);
-//! - at its end it neither drops its tasks nor waits for the kernel: [`Shard::end`] does;
-//! - it parks with work to do when its preempt timer is 1 ms or less: it stays at 100 ms;
-//! - while tasks are ready it looks at files and sockets only as often as that timer fires. A
-//!   task that yields by waking itself would hold up all I/O for 100 ms: [`NextPass`].
+//! Workarounds for glommio 0.9:
+//! - A panic ends the executor, so every spawn (in the facade) and the shard's thread catch panics.
+//! - `spawn_local` would run the task inside the call, so tasks are spawned into the queue instead.
+//! - Its wakers must not be dropped on other threads while the task's handle is being dropped, so tasks get our own
+//!   wakers ([`wake`]).
+//! - On exit it neither drops its tasks nor waits for in-flight I/O, so [`Shard::end`] does both.
+//! - With a preempt timer of 1 ms or less it parks although it has work, so the timer stays at 100 ms.
+//! - While tasks are ready it polls for I/O only when that timer fires. A task that yields by waking itself would delay
+//!   all I/O by 100 ms; see [`NextPass`].
 //!
-//! What cannot be met: it takes a peer's last byte for room to write. A connection to one that has sent
-//! that and does not read keeps its shard busy until it is closed.
+//! Known limitation: glommio treats a peer's FIN as write readiness. A half-closed peer that does not read keeps the
+//! shard busy until the connection is closed.
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
@@ -38,7 +37,7 @@ pub(crate) mod wake;
 
 use wake::{Hub, Tasks, WithWaker};
 
-/// How long the end of a shard waits for calls on its blocking thread that were given up.
+/// The maximum time that shard shutdown waits for abandoned calls on the blocking thread.
 const BLOCKING_END_MAX: Duration = Duration::from_millis(100);
 
 /// A glommio shard's handle.
@@ -51,18 +50,17 @@ struct Inner {
     tasks: Tasks,
     next_pass: NextPass,
     home: Arc<Home>,
-    /// What the shard does when it has nothing to do.
+    /// Whether the shard sleeps or busy-polls when idle.
     poll: crate::boot::Poll,
-    /// File operations whose future was dropped before the kernel was done. Their buffers
-    /// belong to the executor until it is.
+    /// Number of file operations whose future was dropped before they completed. The executor owns their buffers until
+    /// then.
     abandoned: Cell<u64>,
     /// File operations in flight.
     in_flight: Cell<u64>,
 }
 
 impl Shard {
-    /// For the thread that this is called on.
-    /// With `work`, polls are added up there.
+    /// Creates the shard for the calling thread. If `work` is given, task poll times are added to it.
     fn here(poll: crate::boot::Poll, work: Option<crate::work::Work>) -> Shard {
         host::begin();
         Shard {
@@ -77,7 +75,7 @@ impl Shard {
         }
     }
 
-    /// The shard that this code runs on.
+    /// Returns the current shard.
     fn current() -> Shard {
         match crate::context::with(|context| context.engine.clone()) {
             super::EngineHandle::Glommio(shard) => shard,
@@ -103,7 +101,7 @@ impl Shard {
         TaskHandle { task: Some(task) }
     }
 
-    /// Wakes the task after the executor has next looked at its rings.
+    /// Wakes the task after the executor next polls for I/O.
     pub(crate) fn wake_after_io(&self, cx: &mut Context<'_>) {
         self.inner.next_pass.wake(cx);
     }
@@ -112,9 +110,9 @@ impl Shard {
         self.inner.poll
     }
 
-    /// Lets the kernel's worker run that a file operation of ours waits for: syncs always go to
-    /// one, writes sometimes. It is bound to this processor too, and a thread that spins on would
-    /// keep it from running until its slice of some milliseconds is used up.
+    /// Yields the CPU if a file operation is in flight, and always returns true. Fsyncs, and sometimes writes, run on
+    /// an io_uring worker bound to this CPU. A spinning thread would block that worker for its whole time slice of
+    /// several milliseconds.
     pub(crate) fn may_look_on(&self) -> bool {
         if self.inner.in_flight.get() > 0 {
             rustix::thread::sched_yield();
@@ -122,7 +120,7 @@ impl Shard {
         true
     }
 
-    /// The poll that is being made has found nothing to do.
+    /// Marks the current task poll as idle, so that it does not count as busy time.
     pub(crate) fn looked_on(&self) {
         self.inner.tasks.looked_on();
     }
@@ -131,10 +129,10 @@ impl Shard {
         &self.inner.home
     }
 
-    /// Starts what runs beside the shard's own tasks.
+    /// Starts the shard's internal background tasks.
     fn begin(&self) -> TaskHandle<()> {
-        // Not a task of the table: it wakes the others, with a waker of glommio's own, which
-        // other threads may use as it never goes away before the table is empty.
+        // This task is not in the task table. It forwards wakeups to the others and uses glommio's own waker. Other
+        // threads may use that waker, because the task lives until the table is empty.
         let hub = glommio::spawn_local_into(self.inner.tasks.serve(), TaskQueueHandle::default())
             .expect("the default queue is always there");
         let home = Arc::clone(&self.inner.home);
@@ -148,9 +146,9 @@ impl Shard {
         TaskHandle { task: Some(hub) }
     }
 
-    /// Drops every task's future, and gives the kernel time to let go of what they began.
+    /// Drops every task's future and gives the kernel time to cancel their operations.
     async fn end(&self, hub: TaskHandle<()>) {
-        // Dropping a future may spawn another task; after this many rounds that is on purpose.
+        // Dropping a future may spawn another task. Give up after 64 rounds.
         for _ in 0..64 {
             if self.inner.tasks.cancel_all() == 0 {
                 break;
@@ -161,14 +159,14 @@ impl Shard {
         self.inner.next_pass.end();
         self.inner.tasks.close();
         drop(hub);
-        // Cancellations go to the kernel in the next round of the executor.
+        // Cancellations are submitted in the executor's next iteration.
         Timer::new(Duration::from_millis(1)).await;
         self.inner.home.free();
     }
 
-    /// Waits for the blocking thread, which panics when it has nobody to answer to. It takes its
-    /// calls in order: when the last one is done, so are those that were given up. A call that
-    /// hangs is not waited for; the executor then stays to hear of it.
+    /// Waits for the blocking thread, which panics if the executor is gone when a call finishes. Calls run in order, so
+    /// once a final no-op completes, all abandoned calls have too. If a call hangs, the wait times out and the executor
+    /// is leaked.
     async fn end_blocking_calls(&self) {
         let last = super::names::off_loop(|| Ok(()));
         if crate::time::timeout(BLOCKING_END_MAX, last).await.is_err() {
@@ -176,13 +174,13 @@ impl Shard {
         }
     }
 
-    /// Whether the executor may be dropped: the kernel holds none of its buffers, and the
-    /// blocking thread has answered.
+    /// Returns whether the executor may be dropped: the kernel holds none of its buffers, and the blocking thread is
+    /// done.
     fn kernel_is_done(&self) -> bool {
         self.inner.abandoned.get() == 0
     }
 
-    /// Watches over one file operation, see [`InFlight`].
+    /// Returns a guard that tracks one file operation; see [`InFlight`].
     fn in_flight(&self) -> InFlight {
         let count = &self.inner.in_flight;
         count.set(count.get() + 1);
@@ -193,13 +191,13 @@ impl Shard {
     }
 }
 
-/// Wakes tasks at the executor's next pass over its rings.
+/// Wakes tasks the next time the executor polls for I/O.
 ///
-/// glommio has no such call, but this is what one end of its shared channels does while the
-/// other is not there: it asks again at each pass. So a channel whose other end never comes.
+/// glommio has no API for this. But one end of a shared channel retries on every event loop iteration until the other
+/// end connects, so this uses a channel whose other end never connects.
 #[derive(Default)]
 struct NextPass {
-    /// Made at the first use, as it needs the executor to run.
+    /// Created on first use, because it needs a running executor.
     waits: RefCell<Option<Pin<Box<dyn Future<Output = ()>>>>>,
 }
 
@@ -214,18 +212,17 @@ impl NextPass {
             })
         });
         let polled = waits.as_mut().poll(cx);
-        assert!(polled.is_pending(), "the other end never comes");
+        assert!(polled.is_pending(), "the other end never connects");
     }
 
-    /// Before the executor goes.
+    /// Drops the channel. Must be called before the executor is dropped.
     fn end(&self) {
         self.waits.take();
     }
 }
 
-/// Counts a file operation as abandoned unless it is said to have landed. A ring that is
-/// closed lets go of its buffers at some later time, which nothing tells us; so an executor
-/// with an abandoned operation is never dropped.
+/// A guard that counts a file operation as abandoned unless it is marked complete. A closed io_uring releases its
+/// buffers at an unknown later time, so an executor with an abandoned operation is never dropped.
 struct InFlight {
     shard: Shard,
     landed: bool,
@@ -249,7 +246,7 @@ impl Drop for InFlight {
 }
 
 pub(crate) struct Sleep {
-    /// None: nothing to wait for.
+    /// `None` if the deadline has passed.
     timer: Option<Timer>,
 }
 
@@ -267,7 +264,7 @@ impl Future for Sleep {
 }
 
 pub(crate) struct TaskHandle<T> {
-    /// None only while it is taken apart.
+    /// `None` only during `detach`.
     task: Option<glommio::Task<T>>,
 }
 

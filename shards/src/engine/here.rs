@@ -1,10 +1,9 @@
-//! Which thread this is.
+//! A cheap identifier of the current thread.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Names a thread that a shard runs, or has run, on. Ids are never used twice, unlike a thread's
-/// addresses.
+/// The id of a thread that runs or has run a shard. Unlike thread-local addresses, ids are never reused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ThreadMark(u64);
 
@@ -13,7 +12,7 @@ thread_local! {
 }
 
 impl ThreadMark {
-    /// This thread's mark, made at the first call on it.
+    /// Returns this thread's id, which is assigned on first use.
     pub(crate) fn of_this_thread() -> ThreadMark {
         static NEXT: AtomicU64 = AtomicU64::new(1);
         MARK.with(|mark| {
@@ -24,7 +23,7 @@ impl ThreadMark {
         })
     }
 
-    /// Whether the caller runs on the marked thread.
+    /// Returns whether the caller runs on the thread with this id.
     pub(crate) fn is_here(self) -> bool {
         MARK.try_with(|mark| mark.get() == self.0).unwrap_or(false)
     }

@@ -1,4 +1,4 @@
-//! Staging memory where there is a kernel: mapped files, which the page cache keeps.
+//! Staging memory for the non-simulated engines: memory-mapped files backed by the page cache.
 
 use std::ffi::c_void;
 use std::fs;
@@ -13,11 +13,12 @@ use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 
 use super::names::off_loop;
 
-/// File systems that write a file's bytes where they had room for them once, as statfs(2) tells them:
-/// tmpfs, ext4 and XFS. Another may find no room for a store, and end the process for it.
+/// statfs(2) magic numbers of the file systems that overwrite in place: tmpfs, ext4 and XFS. On others, a store to the
+/// mapping may need new space, and kills the process if there is none.
 const MAGICS: [u32; 3] = [0x0102_1994, 0xef53, 0x5846_5342];
 
-/// Who may read what is in it: this user. Records may be private, and the directory is everybody's.
+/// Permissions of a staging file: owner only, because records may be confidential and the directory is shared by all
+/// users.
 const MODE: u32 = 0o600;
 
 /// A mapped file, unmapped when dropped.
@@ -26,29 +27,28 @@ pub(crate) struct Mapped {
     bytes: usize,
 }
 
-// SAFETY: the mapping belongs to the process, not to a thread, and nothing but this value knows of
-// it.
+// SAFETY: the mapping belongs to the process, not to a thread, and only this value refers to it.
 unsafe impl Send for Mapped {}
 
 impl Drop for Mapped {
     fn drop(&mut self) {
-        // SAFETY: it was mapped with this address and length, and nobody has a reference into it.
+        // SAFETY: the mapping has this address and length, and there are no references into it.
         let unmapped = unsafe { munmap(self.data.as_ptr().cast::<c_void>(), self.bytes) };
         if let Err(error) = unmapped {
-            tracing::debug!(%error, "staging memory stays mapped");
+            tracing::debug!(%error, "failed to unmap staging memory");
         }
     }
 }
 
 impl Mapped {
-    /// `from` fits there, as the caller has checked.
+    /// Copies `from` to position `at`. The caller has checked the bounds.
     pub(crate) fn write(&self, at: usize, from: &[u8]) {
         // SAFETY: `at` lies within the mapping.
         let to = unsafe { self.data.add(at) };
-        // SAFETY: the range lies within the mapping, which is writable; `from` is memory of Rust's,
-        // and so no part of it. No reference to it exists: it is never read here.
+        // SAFETY: the range lies within the writable mapping. The mapping is never read here and no reference to it
+        // exists, so `from` cannot overlap it.
         unsafe { to.copy_from_nonoverlapping(NonNull::from(from).cast(), from.len()) };
-        // Who comes after a kill sees the stores that had been made, in their order.
+        // Keep stores in program order, because the next process reads them after a kill.
         compiler_fence(Ordering::SeqCst);
     }
 }
@@ -63,14 +63,14 @@ pub(crate) async fn create(path: &Path, bytes: usize) -> io::Result<Mapped> {
             .mode(MODE)
             .open(&path)?;
         map(&file, bytes).inspect_err(|_| {
-            // What is there of it would keep memory from everybody.
+            // A partial file would waste shared memory.
             drop(fs::remove_file(&path));
         })
     })
     .await
 }
 
-/// Whether such files can be made there. This one never has a name.
+/// Checks that staging files can be created in `dir`, using an unnamed temporary file.
 pub(crate) fn probe(dir: &Path) -> io::Result<()> {
     let mut options = fs::OpenOptions::new();
     let options = options.read(true).write(true).mode(MODE);
@@ -83,7 +83,7 @@ fn require_place(file: &fs::File) -> io::Result<()> {
     if magic.is_ok_and(|magic| MAGICS.contains(&magic)) {
         return Ok(());
     }
-    let what = "its file system is not tmpfs, ext4 or XFS, and may need more room for what is written again";
+    let what = "its file system is not tmpfs, ext4 or XFS, so overwrites may need additional space";
     Err(io::Error::new(io::ErrorKind::Unsupported, what))
 }
 
@@ -91,8 +91,7 @@ fn map(file: &fs::File, bytes: usize) -> io::Result<Mapped> {
     require_place(file)?;
     fallocate(file, FallocateFlags::empty(), 0, bytes as u64)?;
     let access = ProtFlags::READ | ProtFlags::WRITE;
-    // SAFETY: a new mapping, at an address that the kernel chooses, of a file whose pages are all
-    // there.
+    // SAFETY: this creates a new mapping, at an address chosen by the kernel, of a fully allocated file.
     let data = unsafe { mmap(null_mut(), bytes, access, MapFlags::SHARED, file, 0)? };
     let data = NonNull::new(data.cast()).ok_or(io::ErrorKind::OutOfMemory)?;
     Ok(Mapped { data, bytes })
@@ -101,7 +100,7 @@ fn map(file: &fs::File, bytes: usize) -> io::Result<Mapped> {
 pub(crate) async fn read(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
     let path = path.to_owned();
     off_loop(move || {
-        // Neither a link nor a pipe is followed or waited for.
+        // Do not follow a symlink or block on a FIFO.
         let mut options = fs::OpenOptions::new();
         let options = options
             .read(true)
@@ -110,7 +109,7 @@ pub(crate) async fn read(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
         let found = file.metadata()?;
         let is_own = found.uid() == rustix::process::geteuid().as_raw();
         if !is_own || !found.is_file() || found.len() > bytes_max {
-            tracing::warn!(path = %path.display(), "this is no staging ring of ours");
+            tracing::warn!(path = %path.display(), "ignoring staging file with unexpected owner, type or size");
             return Err(io::ErrorKind::NotFound.into());
         }
         let mut bytes = Vec::with_capacity(found.len() as usize);

@@ -1,35 +1,34 @@
-//! Locked memory: what glommio and the kernel demand of RLIMIT_MEMLOCK.
+//! The RLIMIT_MEMLOCK requirements of glommio and io_uring.
 //!
-//! Registered memory counts against the limit, and so do the rings themselves (on kernels
-//! before 5.12, and again on recent ones), over all processes of the user.
+//! Registered memory counts against the limit, summed over all of the user's processes. So do the rings themselves, on
+//! kernels before 5.12 and again on recent ones.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::boot::BootError;
 
-/// glommio refuses to start below this, also for those whom the limit does not bind (root).
+/// glommio does not start with a lower limit, even for root, to whom the limit does not apply.
 const FLOOR_BYTES: u64 = 512 * 1024;
 
-/// Three rings of 128 entries, and 64 KiB registered with each.
+/// Locked memory per shard: three rings of 128 entries, each with 64 KiB of registered memory.
 const SHARD_BYTES: u64 = 256 * 1024;
 
-/// Raises the soft limit if it is too low for `shards`, and says what is missing if that is
-/// not enough.
+/// Raises RLIMIT_MEMLOCK if it is too low for `shards` shards. Fails if it cannot be raised far enough.
 pub(crate) fn ensure(shards: usize) -> Result<(), BootError> {
     ensure_with(shards, getrlimit(Resource::Memlock), |limit| {
         setrlimit(Resource::Memlock, limit).is_ok()
     })
 }
 
-/// What the limit has to allow for that many shards.
+/// Returns the limit required for `shards` shards.
 pub(crate) fn needed_bytes(shards: usize) -> u64 {
     FLOOR_BYTES.max(SHARD_BYTES.saturating_mul(shards as u64))
 }
 
-/// As [`ensure`], with `set` to try a new limit.
+/// Like [`ensure`], but calls `set` to try a new limit.
 fn ensure_with(shards: usize, now: Rlimit, set: impl Fn(Rlimit) -> bool) -> Result<(), BootError> {
     let needed_bytes = needed_bytes(shards);
-    // None is no limit at all.
+    // `None` means unlimited.
     if now.current.is_none_or(|soft| soft >= needed_bytes) {
         return Ok(());
     }
@@ -40,7 +39,7 @@ fn ensure_with(shards: usize, now: Rlimit, set: impl Fn(Rlimit) -> bool) -> Resu
     if now.maximum.is_none_or(|hard| hard >= needed_bytes) && set(to_hard) {
         return Ok(());
     }
-    // Only with CAP_SYS_RESOURCE.
+    // Raising the hard limit requires CAP_SYS_RESOURCE.
     let above_hard = Rlimit {
         current: Some(needed_bytes),
         maximum: now.maximum.map(|hard| hard.max(needed_bytes)),

@@ -1,5 +1,5 @@
-//! Directories and names, on the shard's one blocking thread: a slow call delays other calls of
-//! this kind, never the shard's loop.
+//! Directory operations, run on the shard's blocking thread. A slow call delays other blocking calls, but never the
+//! event loop.
 
 use std::fs;
 use std::io;
@@ -12,8 +12,7 @@ use crate::context;
 use crate::dir::Entry;
 use crate::task::panic_message;
 
-/// Runs `call` on the blocking thread. Calls of one shard run in order. When the future is
-/// dropped, the call still runs.
+/// Runs `call` on the blocking thread. A shard's calls run in order, and still run if the future is dropped.
 pub(crate) async fn off_loop<R: Send + 'static>(
     call: impl FnOnce() -> io::Result<R> + Send + 'static,
 ) -> io::Result<R> {
@@ -87,7 +86,7 @@ pub(crate) async fn exists(path: &Path) -> io::Result<bool> {
     off_loop(move || fs::exists(path)).await
 }
 
-/// Device and inode.
+/// Returns the file's device and inode numbers, combined.
 pub(crate) async fn identity(path: &Path) -> io::Result<u128> {
     let path = path.to_owned();
     off_loop(move || {
@@ -101,7 +100,7 @@ pub(crate) async fn free_bytes(path: &Path) -> io::Result<(u64, u64)> {
     let path = path.to_owned();
     off_loop(move || {
         let stat = rustix::fs::statvfs(path)?;
-        // Counts are in fragments; `bavail` leaves out what is kept for root.
+        // Block counts are in units of `f_frsize`. `f_bavail` excludes the space reserved for root.
         Ok((
             stat.f_bavail.saturating_mul(stat.f_frsize),
             stat.f_blocks.saturating_mul(stat.f_frsize),

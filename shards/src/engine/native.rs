@@ -1,20 +1,19 @@
-//! Our own executor: a loop over tasks, timers and what the kernel has done, on each shard's thread.
+//! Tailwater's own executor: an event loop over tasks, timers and I/O completions on each shard's thread.
 //!
-//! Two engines are made of it, which differ in how they ask the kernel ([`kernel`]): `uring` does
-//! so through io_uring, `epoll` without. Owns everything that names io-uring or epoll. Must not know
-//! what the shards are for. Why it is built so: docs/decisions/uring-engine.md and epoll-engine.md.
+//! The `uring` and `epoll` engines share this executor and differ only in their I/O backend ([`kernel`]). All use of
+//! io_uring and epoll is in this module. For the rationale, see docs/decisions/uring-engine.md and epoll-engine.md.
 //!
-//! - [`queue`]: the tasks that are ready, and wakes from other threads;
-//! - [`users`]: which of those that work for somebody is polled next, by two [`line`]s;
-//! - [`work`]: what the kernel may be asked to do;
-//! - [`operations`]: what it has been asked, and what that uses of ours until it is done;
-//! - [`kernel`]: how it is asked, and how a shard sleeps;
-//! - [`timers`]: who is woken when;
-//! - [`pass`]: the loop over them;
-//! - [`blocking`]: the thread for calls that have no other way;
-//! - [`file`], [`net`]: what the facade's types are made of.
+//! - [`queue`]: the run queue, and wakeups from other threads.
+//! - scheduler.rs: fair scheduling of client tasks, built on fair_queue.rs.
+//! - op.rs: the I/O operations that can be submitted.
+//! - [`operations`]: in-flight operations and the resources they hold.
+//! - [`kernel`]: submission, completion and sleeping.
+//! - [`timers`]: the timer queue.
+//! - event_loop.rs: the event loop.
+//! - [`blocking`]: the thread for calls that have no asynchronous form.
+//! - [`file`], [`net`]: the implementations of the public file and socket types.
 //!
-//! Invariant: all of it but [`queue::Queue`] and what [`kernel`] leaves to threads stays on the
+//! Invariant: everything except [`queue::Queue`] and the jobs that [`kernel`] gives to worker threads stays on the
 //! shard's thread.
 
 use std::cell::{Cell, RefCell};
@@ -54,7 +53,7 @@ use pass::Spinning;
 use queue::{Queue, TaskOf};
 use timers::{Timer, Timers};
 
-/// Longer than a poll takes.
+/// A time longer than any task poll is expected to take.
 const FAR_NANOS: u64 = 100_000_000;
 
 /// The shard's handle.
@@ -65,23 +64,24 @@ pub(crate) struct Shard {
 
 struct Inner {
     queue: Arc<Queue>,
-    /// A waker of each task that has not ended, to find them all at the shard's end.
+    /// A waker for each live task, used to cancel them all at shutdown.
     alive: RefCell<Slab<Waker>>,
     operations: Rc<Operations>,
     timers: Timers,
-    /// Woken after the next look at the kernel.
+    /// Tasks to wake after the next I/O poll.
     after_look: RefCell<Vec<Waker>>,
     blocking: Rc<Blocking>,
-    /// While the shard has only just woken: until when sends and bells wait for its next sleep.
+    /// Set just after a wakeup: the time until which sends and cross-shard wakeups are deferred, to submit them with
+    /// the system call for the next sleep.
     defers_until_nanos: Cell<Option<u64>>,
     home: Arc<Home>,
     watch: StallWatch,
-    /// For how long the task that is polled had been ready, if it works for a user.
+    /// The scheduling delay of the task being polled, if it is a client task.
     stood_nanos: Cell<u64>,
-    /// What the shard does when it has nothing to do.
+    /// Whether the shard sleeps or busy-polls when idle.
     poll: crate::Poll,
     spinning: Spinning,
-    /// Who works on its files runs on this shard's processor too, and needs it given to them.
+    /// Whether the file I/O workers run on this shard's CPU, so that the shard must sleep to let them run.
     shares_with_workers: bool,
 }
 
@@ -124,7 +124,7 @@ impl Shard {
         }
     }
 
-    /// Wakes the task after the next look at the kernel.
+    /// Wakes the task after the next I/O poll.
     pub(crate) fn wake_after_io(&self, cx: &mut Context<'_>) {
         let mut waiting = self.inner.after_look.borrow_mut();
         waiting.push(cx.waker().clone());
@@ -134,13 +134,12 @@ impl Shard {
         self.inner.poll
     }
 
-    /// Whether a task may keep the shard from sleeping: not while one of the kernel's workers may
-    /// need the processor.
+    /// Returns whether a task may busy-poll. It may not while an I/O worker may need this CPU.
     pub(crate) fn may_look_on(&self) -> bool {
         self.may_look_on_at(host::now_nanos())
     }
 
-    /// The poll that is being made has found nothing to do.
+    /// Marks the current task poll as idle, so that it does not count as busy time.
     pub(crate) fn looked_on(&self) {
         self.inner.watch.looked_on();
     }
@@ -164,11 +163,11 @@ impl Shard {
     }
 }
 
-/// A task's future. An async block around it would hold it twice: once as given, once as awaited.
+/// A task's future together with its registration. Wrapping it in an async block instead would store the future twice.
 struct Living<F> {
-    /// Ends before it is taken off the list.
+    /// Declared first, so that it is dropped before the task is unregistered.
     future: F,
-    #[expect(dead_code, reason = "dropping it is what it is for")]
+    #[expect(dead_code, reason = "held only for its destructor")]
     alive: Alive,
 }
 
@@ -176,13 +175,13 @@ impl<F: Future> Future for Living<F> {
     type Output = F::Output;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
-        // SAFETY: `future` is pinned whenever this is: nothing moves it out, there is no `Unpin` or
-        // `Drop` of ours that could.
+        // SAFETY: `future` is structurally pinned: nothing moves it out, and this type has no manual `Unpin` or `Drop`
+        // impl.
         unsafe { self.map_unchecked_mut(|living| &mut living.future) }.poll(cx)
     }
 }
 
-/// Takes a task off the list of those alive, however it ends.
+/// A guard that removes a task from the list of live tasks when dropped.
 struct Alive {
     inner: Rc<Inner>,
     id: usize,
@@ -199,11 +198,11 @@ impl Drop for Alive {
     }
 }
 
-/// See [`Shard::sleep_until`].
+/// The future returned by [`Shard::sleep_until`].
 pub(crate) struct Sleep {
     shard: Shard,
     at_nanos: u64,
-    /// None before the first poll that waits.
+    /// `None` until the first poll that returns `Pending`.
     timer: Option<Timer>,
 }
 
@@ -219,7 +218,7 @@ impl Future for Sleep {
             }
             this.timer = None;
         }
-        // A timeout that lies far ahead is set without a look at the clock.
+        // Skip reading the clock if the deadline is far in the future.
         let ahead = this
             .at_nanos
             .saturating_sub(this.shard.inner.watch.upto_nanos());
@@ -239,7 +238,7 @@ impl Drop for Sleep {
     }
 }
 
-/// A spawned task. Dropping it cancels.
+/// A handle to a spawned task. Dropping it cancels the task.
 pub(crate) struct TaskHandle<T> {
     task: async_task::Task<T, TaskOf>,
 }

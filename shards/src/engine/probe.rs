@@ -1,4 +1,4 @@
-//! What can be refused before any executor starts: the kernel, and the directories.
+//! Checks of the kernel and the data directories that run before any executor starts.
 
 use std::fs;
 use std::io;
@@ -13,13 +13,13 @@ use super::memlock;
 use crate::boot::BootError;
 use crate::buf::{BLOCK_BYTES, DmaBuf};
 
-/// The name a probe file has for a moment where files without names cannot be made.
+/// The temporary name of a probe file on file systems without O_TMPFILE.
 const PROBE_NAME: &str = ".probe";
 
-/// glommio's own minimum.
+/// The minimum kernel version that glommio supports.
 const KERNEL_MIN: (u32, u32) = (5, 8);
 
-/// Whether this process may have rings for so many shards.
+/// Checks that this process can create io_uring instances for `shards` shards.
 pub(crate) fn rings(shards: usize) -> Result<(), BootError> {
     memlock::ensure(shards)?;
     let mut params = io_uring_params::default();
@@ -32,7 +32,7 @@ pub(crate) fn rings(shards: usize) -> Result<(), BootError> {
     kernel_release(&release())
 }
 
-/// Who it was that refused a ring.
+/// Determines why `io_uring_setup` failed with `errno`.
 fn refusal(errno: Errno) -> BootError {
     let disabled = fs::read_to_string("/proc/sys/kernel/io_uring_disabled").unwrap_or_default();
     match (errno, disabled.trim()) {
@@ -40,7 +40,7 @@ fn refusal(errno: Errno) -> BootError {
         (Errno::PERM | Errno::ACCESS, value) => BootError::IoUringDisabled {
             value: value.to_owned(),
         },
-        // Some filters answer as if the kernel had never heard of it.
+        // Some seccomp filters return ENOSYS, as if the kernel lacked io_uring.
         (Errno::NOSYS, _) if is_filtered() => BootError::IoUringForbidden,
         (Errno::NOSYS, _) => BootError::NoIoUring,
         (Errno::NOMEM, _) => BootError::LockedMemoryUsedUp,
@@ -48,7 +48,7 @@ fn refusal(errno: Errno) -> BootError {
     }
 }
 
-/// Whether a seccomp filter judges this thread's system calls: mode 2 of its status.
+/// Returns whether this thread runs under a seccomp filter (`Seccomp: 2` in its status).
 fn is_filtered() -> bool {
     let status = fs::read_to_string("/proc/thread-self/status").unwrap_or_default();
     let mode = status
@@ -57,14 +57,14 @@ fn is_filtered() -> bool {
     mode.is_some_and(|mode| mode.trim() == "2")
 }
 
-/// The kernel's release as `uname -r` says it; empty where it cannot be read.
+/// Returns the kernel release as printed by `uname -r`, or an empty string if it cannot be read.
 pub(crate) fn release() -> String {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     release.trim().to_owned()
 }
 
-/// glommio ends the process when it meets a kernel that is too old; we say so instead. A
-/// release that cannot be read is let through.
+/// Returns an error for a kernel that is too old, on which glommio would terminate the process. An unparsable release
+/// is accepted.
 fn kernel_release(release: &str) -> Result<(), BootError> {
     let mut numbers = release
         .split(|c: char| !c.is_ascii_digit())
@@ -78,7 +78,7 @@ fn kernel_release(release: &str) -> Result<(), BootError> {
     }
 }
 
-/// Whether files in `dir` can be opened for direct I/O. Leaves nothing behind.
+/// Checks that files in `dir` can be opened for direct I/O. Leaves no files behind.
 pub(crate) fn direct_io(dir: &Path) -> Result<(), BootError> {
     let fails = |source: io::Error| BootError::Directory {
         dir: dir.to_owned(),
@@ -92,13 +92,13 @@ pub(crate) fn direct_io(dir: &Path) -> Result<(), BootError> {
             Ok(())
         }
         Err(Errno::INVAL) => Err(no_direct_io(dir)),
-        // No unnamed files here (FUSE, NFS): one with a name, then.
+        // The file system lacks O_TMPFILE (FUSE, NFS), so use a named file.
         Err(Errno::OPNOTSUPP | Errno::ISDIR) => named_direct_io(dir).map_err(fails)?,
         Err(errno) => Err(fails(errno.into())),
     }
 }
 
-/// The same with a file that never has a name: `Unsupported` where there are none.
+/// Returns whether `dir` supports direct I/O, using only an unnamed file. Fails with `Unsupported` without O_TMPFILE.
 pub(crate) fn unnamed_direct_io(dir: &Path) -> io::Result<bool> {
     let flags = OFlags::RDWR | OFlags::CLOEXEC | OFlags::DIRECT | OFlags::TMPFILE;
     match rustix::fs::open(dir, flags, Mode::RUSR | Mode::WUSR) {
@@ -138,17 +138,19 @@ fn no_direct_io(dir: &Path) -> BootError {
     }
 }
 
-/// The file that each executor opens first on each directory's device, so that glommio's probe
-/// of polled I/O reads a block: with an empty file it would believe in it, and later operations
-/// would fail with EOPNOTSUPP. It has no name, so that a directory which is refused later has
-/// not been altered, and it goes with its descriptor. It is written directly: a block that is only
-/// in the page cache is first written out by a worker of the kernel when it is read directly, for
-/// which the worker needs the very processor that the executor polls on meanwhile.
+/// A one-block file that each glommio executor opens first on each device.
+///
+/// glommio's probe for polled I/O must read a block. With an empty file it would wrongly assume support, and later
+/// operations would fail with EOPNOTSUPP.
+///
+/// The file is unnamed and disappears with its descriptor, so a directory that is later rejected stays unmodified. It
+/// is written with direct I/O: a block that is only in the page cache would first have to be written back by a kernel
+/// worker, which needs the CPU that the executor is polling on.
 #[derive(Debug)]
 pub(crate) struct ProbeFile(OwnedFd);
 
 impl ProbeFile {
-    /// Makes one on the device of `dir`.
+    /// Creates a probe file on the device of `dir`.
     pub(crate) fn make(dir: &Path) -> Result<Self, BootError> {
         let fails = |source: io::Error| BootError::Directory {
             dir: dir.to_owned(),
@@ -161,13 +163,13 @@ impl ProbeFile {
         Ok(Self(file.into()))
     }
 
-    /// The path it can be opened by as long as it lives.
+    /// Returns a path that opens the file for as long as `self` exists.
     pub(crate) fn path(&self) -> PathBuf {
         format!("/proc/self/fd/{}", self.0.as_raw_fd()).into()
     }
 }
 
-/// A file of `dir`'s file system without a name, for direct I/O.
+/// Creates an unnamed file for direct I/O on the file system of `dir`.
 fn unnamed(dir: &Path) -> io::Result<OwnedFd> {
     let flags = OFlags::RDWR | OFlags::CLOEXEC | OFlags::DIRECT;
     let mode = Mode::RUSR | Mode::WUSR;

@@ -1,4 +1,4 @@
-//! TCP sockets as system calls, for the engines that have a kernel.
+//! TCP socket system calls shared by all non-simulated engines.
 
 use std::ffi::c_int;
 use std::io::{self, IoSlice};
@@ -12,20 +12,19 @@ use rustix::net::{
 };
 use smallvec::SmallVec;
 
-/// Connections that wait to be accepted; the kernel refuses more (and caps this at
-/// net.core.somaxconn).
+/// The listen backlog. The kernel caps it at net.core.somaxconn.
 const BACKLOG: i32 = 1024;
 
-/// Slices that one `sendmsg` takes (UIO_MAXIOV).
+/// The maximum number of slices per `sendmsg` (UIO_MAXIOV).
 const SLICES_MAX: usize = 1024;
 
-/// Slices that are gathered on the stack; more are gathered in a vector.
+/// Number of slices collected on the stack before spilling to the heap.
 const SLICES_ON_STACK: usize = 32;
 
-/// Asks a socket for the bytes that its peer has not acknowledged (linux/sockios.h, SIOCOUTQ).
+/// The ioctl that returns the bytes not yet acknowledged by the peer (SIOCOUTQ in linux/sockios.h).
 const TIOCOUTQ: rustix::ioctl::Opcode = 0x5411;
 
-/// A TCP socket for an end at `addr`.
+/// Creates a TCP socket for the address family of `addr`.
 pub(crate) fn tcp(addr: SocketAddr, flags: SocketFlags) -> io::Result<OwnedFd> {
     let family = match addr {
         SocketAddr::V4(_) => AddressFamily::INET,
@@ -41,8 +40,8 @@ pub(crate) fn tcp(addr: SocketAddr, flags: SocketFlags) -> io::Result<OwnedFd> {
     )?)
 }
 
-/// A socket that listens at `addr`, without SO_REUSEPORT: a second process on the same port would
-/// take half of the connections instead of being told.
+/// Creates a socket that listens on `addr`. SO_REUSEPORT is not set: with it, a second process on the same port would
+/// take half of the connections instead of failing.
 pub(crate) fn listen(addr: SocketAddr, flags: SocketFlags) -> io::Result<(OwnedFd, SocketAddr)> {
     let socket = tcp(addr, flags)?;
     // A restart must not wait for the old connections' TIME_WAIT.
@@ -58,7 +57,7 @@ pub(crate) struct Descriptor<'a>(pub(super) BorrowedFd<'a>);
 
 impl Descriptor<'_> {
     pub(crate) fn peer_addr(self) -> io::Result<SocketAddr> {
-        // None is a socket without a name, which TCP does not have.
+        // `None` means an unnamed socket, which cannot occur with TCP.
         let addr = rustix::net::getpeername(self.0)?.ok_or(io::ErrorKind::NotConnected)?;
         Ok(SocketAddr::try_from(addr)?)
     }
@@ -68,14 +67,14 @@ impl Descriptor<'_> {
     }
 
     pub(crate) fn unsent_bytes(self) -> io::Result<usize> {
-        // SAFETY: the opcode (SIOCOUTQ) writes one int, which is what the getter has room for.
+        // SAFETY: the opcode (SIOCOUTQ) writes one int, which matches the getter's type.
         let ask = unsafe { rustix::ioctl::Getter::<TIOCOUTQ, c_int>::new() };
-        // SAFETY: it changes nothing, and the descriptor is a TCP socket.
+        // SAFETY: the ioctl has no side effects, and the descriptor is a TCP socket.
         let count = unsafe { rustix::ioctl::ioctl(self.0, ask) }?;
         Ok(usize::try_from(count).unwrap_or(0))
     }
 
-    /// Whether the peer has ended its side, or the connection broke; what it sent before may be unread.
+    /// Returns whether the peer has closed its side or the connection is broken. Earlier data may still be unread.
     pub(crate) fn peer_has_ended(self) -> io::Result<bool> {
         let ended = PollFlags::RDHUP | PollFlags::ERR | PollFlags::HUP;
         let mut asked = [PollFd::from_borrowed_fd(self.0, PollFlags::RDHUP)];
@@ -84,14 +83,14 @@ impl Descriptor<'_> {
         Ok(told.revents().intersects(ended))
     }
 
-    /// Sends as much as there is room for, without waiting.
+    /// Sends as many bytes as fit in the socket buffer, without blocking.
     pub(super) fn send(self, bufs: &[impl Deref<Target = [u8]>]) -> rustix::io::Result<usize> {
         let bufs = bufs.iter().filter(|buf| !buf.is_empty()).take(SLICES_MAX);
         let slices: SmallVec<[_; SLICES_ON_STACK]> = bufs.map(|buf| IoSlice::new(buf)).collect();
         let flags = SendFlags::NOSIGNAL | SendFlags::DONTWAIT;
         rustix::io::retry_on_intr(|| match &slices[..] {
             [] => Ok(0),
-            // Without a list the kernel has less to look at.
+            // `send` is cheaper than `sendmsg` for a single slice.
             [only] => rustix::net::send(self.0, only, flags),
             all => rustix::net::sendmsg(self.0, all, &mut SendAncillaryBuffer::default(), flags),
         })

@@ -1,12 +1,10 @@
-//! Sees how long each poll of a task takes, when one holds its shard's loop for too long, and whose
-//! it was.
+//! Times each task poll, and reports tasks that stall the shard's event loop.
 //!
-//! Every poll passes here, so the usual way costs one look at the clock: a poll begins where the one
-//! before it ended. What the thread has had of its processor, which the kernel has to be entered for,
-//! is asked once in a millisecond of work, and after polls that took long: others may have had the
-//! processor meanwhile.
+//! Every poll goes through here, so the common path reads the clock only once: each poll starts where the previous one
+//! ended. Reading the thread's CPU time needs a system call. It is sampled once per millisecond of activity, and after
+//! long polls to tell whether the thread was preempted.
 //!
-//! Invariant: no poll of more than [`HELD_MAX`] goes uncounted.
+//! Invariant: every poll longer than [`HELD_MAX`] is counted.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -15,52 +13,52 @@ use super::host::{self, Clock};
 use crate::counters::{Counter, count};
 use crate::work::{self, Work};
 
-/// How long a poll may hold the loop: everything else of the shard waits for its end, the
-/// acknowledgements of other connections too.
+/// A poll longer than this counts as a stall. Everything else on the shard waits for it, including other connections'
+/// acknowledgements.
 const HELD_MAX: Duration = Duration::from_millis(10);
 
-/// So many stalls are logged in a second: more there are only where a fifth of the time is lost.
-/// Others are counted, and told with the next one that is logged.
+/// The maximum number of stalls logged per second; exceeding it means that a fifth of the time is lost. Further stalls
+/// are counted and reported in the next log line.
 const LINES_A_SECOND_MAX: u32 = 20;
 
-/// How long the thread may be awake before its processor time is read again; and how long a poll may take
-/// before it is asked whether its thread had the processor all the while.
+/// The awake time between two samples of the thread's CPU time. A poll at least this long also triggers a sample, to
+/// detect preemption.
 const KNOWN_NANOS_MAX: u64 = 1_000_000;
 
-/// What a shard that parks is taken to work in the kernel between two passes.
+/// The CPU time that a parking shard is assumed to spend in the kernel between two event loop iterations.
 const KERNEL_WORK_NANOS: u64 = 20_000;
 
-/// When the thread's processor time was asked for last, and what it was.
+/// The most recent sample of the thread's CPU time, and when it was taken.
 #[derive(Clone, Copy, Default)]
 struct Known {
     at_nanos: u64,
     ran_nanos: u64,
-    /// What has passed since in which nothing was polled.
+    /// Time since the sample that was not spent polling tasks.
     rested_nanos: u64,
-    /// The part of that in which the thread is taken to have slept.
+    /// The part of that time during which the thread is assumed to have slept.
     slept_nanos: u64,
 }
 
-/// Watches over the polls of one shard.
+/// Measures the task polls of one shard and detects stalls.
 #[derive(Default)]
 pub(crate) struct StallWatch {
-    /// When the last poll ended, or the next one may begin.
+    /// When the last task poll ended, which is taken as the start of the next.
     upto_nanos: Cell<u64>,
     known: Cell<Known>,
-    /// When the second began in which stalls were logged last.
+    /// The start of the current one-second log rate limit window.
     second_nanos: Cell<Option<u64>>,
-    /// How many were in it.
+    /// Stalls logged in the current window.
     lines: Cell<u32>,
-    /// Stalls since the last that was logged.
+    /// Stalls not logged since the last log line.
     unsaid: Cell<u64>,
-    /// Where polls are added up, by a shard that looks on.
+    /// The accumulator for poll times. Set only on busy-polling shards.
     work: Option<Work>,
-    /// The poll that is being made has found nothing to do.
+    /// Whether the current poll found nothing to do.
     looked_on: Cell<bool>,
 }
 
 impl StallWatch {
-    /// With `work`, polls are added up there.
+    /// Creates a detector. If `work` is given, poll times are added to it.
     pub(super) fn new(work: Option<Work>) -> StallWatch {
         StallWatch {
             work,
@@ -68,7 +66,7 @@ impl StallWatch {
         }
     }
 
-    /// Polls follow, after the shard has looked at the kernel, or slept. Says what time it is.
+    /// Marks the start of task polling after an I/O poll or a sleep. Returns the current time.
     pub(super) fn begins(&self) -> u64 {
         let now = host::now_nanos();
         let rested = now.saturating_sub(self.upto_nanos.replace(now));
@@ -87,12 +85,12 @@ impl StallWatch {
         now
     }
 
-    /// When the last poll ended, or the next one may begin.
+    /// Returns when the last task poll ended, which is taken as the start of the next.
     pub(super) fn upto_nanos(&self) -> u64 {
         self.upto_nanos.get()
     }
 
-    /// Runs one poll of the task called `name`, and says for how many nanoseconds it had the processor.
+    /// Runs one poll of the task `name`. Returns its CPU time in nanoseconds.
     pub(crate) fn watch(&self, name: &'static str, poll: impl FnOnce()) -> u64 {
         poll();
         let now = host::now_nanos();
@@ -107,19 +105,20 @@ impl StallWatch {
         ran
     }
 
-    /// The shard has worked for so long.
+    /// Adds `nanos` to the shard's busy time.
     pub(super) fn worked(&self, nanos: u64) {
         if let Some(work) = &self.work {
             work.add(crate::context::shard(), nanos);
         }
     }
 
-    /// The poll that is being made has found nothing to do.
+    /// Marks the current task poll as idle, so that it does not count as busy time.
     pub(super) fn looked_on(&self) {
         self.looked_on.set(true);
     }
 
-    /// What others have had of the processor since it was asked last, while this thread polled.
+    /// Samples the thread's CPU time. Returns how long the thread was preempted while polling tasks since the last
+    /// sample.
     fn ask(&self, now: u64) -> u64 {
         let ran_nanos = Clock::ThreadProcessor.nanos();
         let known = self.known.replace(Known {
@@ -154,15 +153,15 @@ impl StallWatch {
         tracing::warn!(
             task = name,
             shard = crate::context::shard().0,
-            held_ms = millis(took),
-            ran_ms = millis(ran),
-            others_not_logged = self.unsaid.take(),
-            "a task held its shard's loop; what it did not run itself, others took of the processor"
+            stall_ms = millis(took),
+            cpu_ms = millis(ran),
+            suppressed = self.unsaid.take(),
+            "task stalled the shard's event loop"
         );
     }
 }
 
-/// Milliseconds with one place behind the point.
+/// Converts nanoseconds to milliseconds, rounded to one decimal place.
 fn millis(nanos: u64) -> f64 {
     (nanos as f64 / 1e5).round() / 10.0
 }

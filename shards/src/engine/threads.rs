@@ -1,6 +1,6 @@
-//! The shards' threads: how they start together, and how they end.
+//! Coordinated startup and exit of the shard threads.
 //!
-//! What an engine does on them is a [`ThreadEngine`]'s.
+//! The engine-specific part is a [`ThreadEngine`].
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -16,19 +16,19 @@ use crate::context::ShardId;
 use crate::figures::Figures;
 use crate::task::panic_message;
 
-/// What each shard runs. Not generic, so that an engine is compiled once and not for each program.
+/// The main function of each shard. Type-erased, so that each engine is compiled only once.
 pub(crate) type Main = Arc<dyn Fn(ShardId) -> LocalBoxFuture<'static, ()> + Send + Sync>;
 
-/// An engine whose shards are threads.
+/// An engine that runs each shard on its own thread.
 pub(crate) trait ThreadEngine: 'static {
-    /// What all of them need for their start.
+    /// Startup state shared by all shards.
     type Prepared: Send + Sync;
 
-    /// Everything that can be refused before there is a thread.
+    /// Runs all checks that can fail before any thread is spawned.
     fn prepare(cfg: &RunConfig) -> Result<Self::Prepared, BootError>;
 
-    /// A shard's whole life, on its thread, whose context it enters. Says through `thread` that
-    /// the shard stands, then waits for the others, then runs `main`. An error is of `main`.
+    /// Runs one shard on its thread, inside its context: reports readiness through `thread`, waits for the other
+    /// shards, and runs `main`. Returns the panic message if `main` panics.
     fn live(thread: &ShardThread, prepared: Arc<Self::Prepared>, main: &Main)
     -> Result<(), String>;
 }
@@ -81,7 +81,7 @@ impl Running {
         }
         drop(started_tx);
         for _ in 0..threads.len() {
-            // Every thread says one thing, whatever happens to it.
+            // Every thread reports exactly once, even if it panics.
             if let Ok(Err(error)) = started.recv() {
                 refused.get_or_insert(error);
             }
@@ -103,7 +103,7 @@ impl Running {
 
     pub(crate) fn join(self) -> Result<(), ShardPanicked> {
         for _ in 0..self.threads.len() {
-            self.ends.recv().expect("every thread says how it ended")?;
+            self.ends.recv().expect("every shard thread reports its exit")?;
         }
         for thread in self.threads {
             drop(thread.join());
@@ -112,7 +112,7 @@ impl Running {
     }
 }
 
-/// What can be refused of any engine.
+/// Runs the startup checks common to all engines.
 fn check(cfg: &RunConfig) -> Result<(), BootError> {
     let usable = crate::cpus::usable_cpus().map_err(BootError::Cpus)?;
     for &cpu in &cfg.cpus {
@@ -126,7 +126,7 @@ fn check(cfg: &RunConfig) -> Result<(), BootError> {
     Ok(())
 }
 
-/// Holds the shards back until all of them stand.
+/// A barrier that holds the shards until all are ready or one has failed.
 #[derive(Default)]
 struct Gate {
     go: Mutex<Option<bool>>,
@@ -147,7 +147,7 @@ impl Gate {
     }
 }
 
-/// What one thread needs to become a shard.
+/// The parameters and startup channels of one shard thread.
 pub(crate) struct ShardThread {
     pub(crate) id: ShardId,
     pub(crate) shard_count: u16,
@@ -158,7 +158,7 @@ pub(crate) struct ShardThread {
     gate: Arc<Gate>,
 }
 
-/// Says once whether a shard stands: at the latest when its thread ends.
+/// Reports a shard's startup result exactly once. Reports a failure if dropped before that.
 struct Started {
     shard: ShardId,
     sender: Cell<Option<Sender<Result<(), BootError>>>>,
@@ -172,7 +172,7 @@ impl Started {
 
     fn say(&self, how: Result<(), BootError>) {
         if let Some(sender) = self.sender.take() {
-            // Nobody listens when the start has already failed.
+            // The receiver is gone if startup has already failed.
             drop(sender.send(how));
         }
     }
@@ -180,30 +180,31 @@ impl Started {
 
 impl Drop for Started {
     fn drop(&mut self) {
-        let (shard, message) = (self.shard, "it ended before it stood".to_owned());
+        let (shard, message) = (self.shard, "the thread exited during startup".to_owned());
         self.say(Err(BootError::Executor { shard, message }));
     }
 }
 
 impl ShardThread {
-    /// The shard stands. Blocks until all do; false if one does not, and this one is to end.
+    /// Reports that the shard is ready, and blocks until all are. Returns false if another shard failed and this one
+    /// must exit.
     pub(crate) fn stands(&self) -> bool {
         self.started.say(Ok(()));
         self.gate.wait()
     }
 
-    /// The shard does not stand, for this reason. Once said that it does, this changes nothing.
+    /// Reports a startup failure. Has no effect once the shard has reported readiness.
     pub(crate) fn fails(&self, why: BootError) {
         self.started.say(Err(why));
     }
 
-    /// That its executor cannot be started, in the words of whoever refused.
+    /// Builds the error for an executor that failed to start with `message`.
     pub(crate) fn refusal(&self, message: String) -> BootError {
         let shard = self.id;
         BootError::Executor { shard, message }
     }
 
-    /// The thread's whole life. Says once whether it started, and once how it ended.
+    /// Runs the shard's thread. Reports its startup result once and its exit result once.
     fn live<E: ThreadEngine>(
         self,
         prepared: Arc<E::Prepared>,
@@ -223,7 +224,7 @@ impl ShardThread {
         }
         let shard = self.id;
         work.end(shard);
-        // Nobody listens when another shard failed first.
+        // The receiver is gone if another shard failed first.
         drop(end.send(result.map_err(|message| ShardPanicked { shard, message })));
     }
 }

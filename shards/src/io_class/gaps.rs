@@ -1,8 +1,8 @@
-//! Reads of old data go into the gaps between commits.
+//! Schedules cold reads in the gaps between WAL writes.
 //!
-//! A device finishes the reads that it has before a commit's write, and again before its sync. So no read begins while
-//! a commit of this shard is under way. Without a gap, a read waits as long as the last one took, which at most halves
-//! the reader's speed.
+//! A device finishes its pending reads before a WAL write, and again before the fsync. So a cold read does not start
+//! while this shard has a WAL write in flight. If no gap comes, the read waits only as long as the previous read took,
+//! which at most halves the reader's throughput.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -11,44 +11,44 @@ use crate::context::in_shard;
 use crate::sync::Notify;
 use crate::time::{Instant, now, poll_began, timeout};
 
-/// After so long without a commit reads of old data run in parallel again.
+/// Cold reads run in parallel again after this long without a WAL write.
 pub(super) const QUIET: Duration = Duration::from_secs(1);
 
-/// No read waits longer for a gap, however slow the last one was.
+/// The maximum time that a read waits for a gap, however slow the previous read was.
 const WAIT_MAX: Duration = Duration::from_millis(10);
 
-/// One shard's.
+/// One shard's gate that delays cold reads while WAL writes are in flight.
 #[derive(Default)]
 pub(super) struct Gaps {
-    /// Commits under way.
+    /// Number of WAL writes in flight.
     commits: Cell<u32>,
     last_commit_began: Cell<Option<Instant>>,
     opened: Notify,
     read_took: Cell<Duration>,
 }
 
-/// An operation, until this is dropped.
+/// A guard that marks an operation as in flight until it is dropped.
 pub(super) enum UnderWay<'a> {
     Commit(&'a Gaps),
-    /// With when it began.
+    /// A cold read, with its start time.
     Read(&'a Gaps, Instant),
 }
 
 impl Gaps {
-    /// Whether there was a commit of late.
+    /// Returns whether a WAL write started recently.
     pub(super) fn has_commits(&self) -> bool {
         let began = self.last_commit_began.get();
         began.is_some_and(|began| now() - began < QUIET)
     }
 
-    /// A commit begins.
+    /// Records the start of a WAL write.
     pub(super) fn commit(&self) -> UnderWay<'_> {
         self.commits.update(|commits| commits + 1);
         self.last_commit_began.set(Some(poll_began()));
         UnderWay::Commit(self)
     }
 
-    /// Waits for a gap, and begins a read.
+    /// Waits for a gap between WAL writes, then records the start of a cold read.
     pub(super) async fn read(&self) -> UnderWay<'_> {
         let gap = async {
             while self.commits.get() > 0 {
@@ -70,7 +70,7 @@ impl Drop for UnderWay<'_> {
                 }
             }
             UnderWay::Read(gaps, began) if in_shard() => gaps.read_took.set(now() - began),
-            // The shard has ended, and what it had begun is dropped.
+            // The shard has exited and its tasks are being dropped, so there is no clock.
             UnderWay::Read(..) => {}
         }
     }

@@ -1,13 +1,12 @@
-//! Classes of file operations: what each may have in flight, and what each has done.
+//! I/O classes: per-class concurrency limits and counters for file operations.
 //!
-//! Owns the division of the one device budget. Above, every operation names its class; below,
-//! engines know nothing of classes.
+//! Every file operation names its class. The engines are unaware of classes.
 //!
-//! The budget is the device's, so each shard gets an equal part of it, at least 1.
-//! Commits are never held back: they are bounded by `commits_in_flight_max` above. While there are some,
-//! reads of old data go one at a time, and between them: see [`gaps`].
+//! The limits apply to the device, so each shard gets an equal part of each, and at least 1. WAL writes are never
+//! delayed here; the WAL limits its own in-flight writes. While the WAL is active, cold reads run one at a time,
+//! between WAL writes (see gaps.rs).
 //!
-//! Of its part the background may be left a share, by [`set_background_share`]: see [`pace`].
+//! [`set_background_share`] can further limit the background classes to a fraction of the time (see duty_cycle.rs).
 
 mod gaps;
 mod pace;
@@ -20,16 +19,16 @@ use pace::{Pace, Paced};
 use crate::context;
 use crate::sync::{Permit, Semaphore};
 
-/// Who a file operation is for.
+/// The purpose of a file operation, which determines its limits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum IoClass {
-    /// The WAL: what acknowledgements wait for. Unlimited.
+    /// WAL writes, which acknowledgements wait for. Unlimited.
     Commit,
-    /// Reads near the end of a log, for consumers who keep up.
+    /// Reads near the end of a log, for consumers that are caught up.
     TailRead,
     /// Reads of old data.
     ColdRead,
-    /// Segments written behind the WAL.
+    /// Flushes of data from the WAL to segment files.
     WriteBehind,
     /// Everything else: checkpoints, recovery, zeroing, deletion.
     Maintenance,
@@ -45,21 +44,21 @@ impl IoClass {
         IoClass::Maintenance,
     ];
 
-    /// A name for metrics.
+    /// Returns the class's name for metrics.
     pub fn name(self) -> &'static str {
         match self {
-            IoClass::Commit => "commit",
+            IoClass::Commit => "wal",
             IoClass::TailRead => "tail_read",
             IoClass::ColdRead => "cold_read",
-            IoClass::WriteBehind => "write_behind",
+            IoClass::WriteBehind => "segment_flush",
             IoClass::Maintenance => "maintenance",
         }
     }
 
-    /// Operations in flight on the device, over all shards. None: unlimited.
+    /// Returns the class's limit on in-flight operations across all shards, or `None` if it is unlimited.
     ///
-    /// An NVMe device serves some tens of requests at once before they queue inside it, and
-    /// what queues there delays a commit. So all limited classes together stay at 64.
+    /// An NVMe device serves a few dozen requests in parallel. Further requests queue inside it and delay WAL writes,
+    /// so the limits add up to 64.
     pub const fn device_in_flight_max(self) -> Option<u64> {
         match self {
             IoClass::Commit => None,
@@ -70,8 +69,8 @@ impl IoClass {
         }
     }
 
-    /// The least share that the class is left, in thousandths, however late acknowledgements are: the
-    /// log has to be freed, and consumers who almost keep up are not to fall behind.
+    /// Returns the class's minimum share in thousandths, however late acknowledgements are. The WAL must still be
+    /// freed, and consumers that are nearly caught up must not fall behind.
     const fn share_min(self) -> u32 {
         match self {
             IoClass::Commit => FULL_SHARE,
@@ -81,7 +80,7 @@ impl IoClass {
         }
     }
 
-    /// Whether it frees the log, or does what freeing waits for.
+    /// Returns whether freeing WAL space depends on this class.
     const fn frees_the_log(self) -> bool {
         match self {
             IoClass::TailRead | IoClass::WriteBehind | IoClass::Maintenance => true,
@@ -94,14 +93,14 @@ impl IoClass {
     }
 }
 
-/// What one class has done on one shard since it began. Failed operations count, with no bytes.
+/// One class's I/O counters on one shard since startup. Failed operations are counted, with zero bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct ClassStats {
-    /// Reads that have ended.
+    /// Completed reads.
     pub reads: u64,
-    /// Writes that have ended.
+    /// Completed writes.
     pub writes: u64,
-    /// Syncs that have ended; a `write_durable` counts as one write and one sync.
+    /// Completed syncs. A `write_durable` counts as one write and one sync.
     pub syncs: u64,
     /// Bytes read.
     pub bytes_read: u64,
@@ -109,19 +108,19 @@ pub struct ClassStats {
     pub bytes_written: u64,
 }
 
-/// What each class has done on one shard.
+/// The I/O counters of all classes on one shard.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct IoStats {
     classes: [ClassStats; IoClass::ALL.len()],
 }
 
 impl IoStats {
-    /// The counters of one class.
+    /// Returns the counters of one class.
     pub fn class(&self, class: IoClass) -> ClassStats {
         self.classes[class.index()]
     }
 
-    /// The counters of all classes together.
+    /// Returns the counters summed over all classes.
     pub fn total(&self) -> ClassStats {
         self.classes
             .iter()
@@ -135,11 +134,11 @@ impl IoStats {
     }
 }
 
-/// All of it, in thousandths.
+/// The share that means no throttling, in thousandths.
 pub const FULL_SHARE: u32 = 1000;
 
-/// From now on the background of the current shard has `thousandths` of what it may have, each class
-/// no less than its least; with `is_freeing` what frees the log has all of it. Panics outside a shard.
+/// Limits the current shard's background I/O to `thousandths` of the time, subject to each class's minimum. With
+/// `is_freeing`, the classes needed to free WAL space are not throttled. Panics outside a shard.
 pub fn set_background_share(thousandths: u32, is_freeing: bool) {
     context::with(|context| {
         context.io.share.set(thousandths.clamp(1, FULL_SHARE));
@@ -147,12 +146,12 @@ pub fn set_background_share(thousandths: u32, is_freeing: bool) {
     });
 }
 
-/// What the current shard's file operations have done.
+/// Returns the current shard's I/O counters.
 pub fn io_stats() -> IoStats {
     context::with(|context| context.io.stats())
 }
 
-/// An operation that may go on; it is over when this is dropped.
+/// A guard for an admitted operation. Dropping it marks the operation as complete.
 pub(crate) struct Admitted<'a> {
     _paced: Option<Paced<'a>>,
     _under_way: Option<UnderWay<'a>>,
@@ -164,7 +163,7 @@ pub(crate) struct ClassBudget {
     limits: [Option<Semaphore>; IoClass::ALL.len()],
     paces: [Pace; IoClass::ALL.len()],
     gaps: Gaps,
-    /// The background's, in thousandths.
+    /// The background I/O share, in thousandths.
     share: Cell<u32>,
     is_freeing: Cell<bool>,
     stats: std::cell::RefCell<IoStats>,
@@ -185,7 +184,7 @@ impl ClassBudget {
         }
     }
 
-    /// Waits until the class may have one more operation in flight.
+    /// Waits until the class may start another operation.
     pub(crate) async fn admit(&self, class: IoClass) -> Admitted<'_> {
         let permit = match &self.limits[class.index()] {
             None => None,
@@ -239,7 +238,7 @@ mod tests {
     fn a_read_of_old_data_waits_for_a_gap_between_commits_as_long_as_the_last_one_took() {
         Simulation::new(1).run(async {
             let (budget, ms) = (ClassBudget::new(1), Duration::from_millis);
-            // For how long it had to wait.
+            // Runs one operation and returns how long it waited for admission.
             let operation = async |class, takes| {
                 let asked = now();
                 let _admitted = budget.admit(class).await;
@@ -268,7 +267,7 @@ mod tests {
             let first = begins();
             assert!(first.is_some() && begins().is_none());
             drop(first);
-            assert!(begins().is_some(), "the next one has its turn");
+            assert!(begins().is_some(), "the next read is admitted");
             sleep(gaps::QUIET).await;
             let both = (begins(), begins());
             assert!(both.0.is_some() && both.1.is_some());

@@ -1,9 +1,8 @@
-//! How a class of operations is slowed down: after each it rests, for as long as its share says.
+//! A duty-cycle limiter that throttles an I/O class by pausing after each operation.
 //!
-//! With a share of a quarter a class is at work for a quarter of the time: an operation that took a
-//! millisecond is followed by a rest of three, in which none of the class begins. Of several at once
-//! each brings its part of the rest. So the share holds for who reads one block after the other as for
-//! who asks for many together, which a bound on those in flight would not.
+//! With a share of a quarter, the class is active a quarter of the time: a 1 ms operation is followed by a 3 ms pause
+//! in which no operation of the class starts. Concurrent operations each add their fraction of the pause. Unlike a
+//! concurrency limit, this throttles sequential and parallel readers equally.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -11,24 +10,24 @@ use std::time::Duration;
 use super::FULL_SHARE;
 use crate::time::{Instant, now, sleep};
 
-/// No operation brings more of a rest.
+/// The maximum pause that one operation adds.
 const REST_MAX: Duration = Duration::from_millis(100);
 
-/// However many bring one, it ends this soon.
+/// The maximum accumulated pause.
 const RESTS_MAX: Duration = Duration::from_millis(250);
 
-/// So often whoever rests looks whether it still has to: its share may have been raised.
+/// The interval at which a paused operation rechecks its share, which may have been raised.
 const LOOK: Duration = Duration::from_millis(10);
 
-/// One class's.
+/// The duty-cycle state of one I/O class.
 #[derive(Default)]
 pub(super) struct Pace {
-    /// Operations of the class that the engine has.
+    /// Number of the class's operations in flight.
     running: Cell<u32>,
     rest_until: Cell<Option<Instant>>,
 }
 
-/// An operation that is followed by a rest.
+/// A guard for a throttled operation. Dropping it starts the pause.
 pub(crate) struct Paced<'a> {
     pace: &'a Pace,
     share: u32,
@@ -37,8 +36,8 @@ pub(crate) struct Paced<'a> {
 }
 
 impl Pace {
-    /// Waits until the class has rested, and begins an operation at that share; not at all with all of
-    /// it. `share` is asked again and again.
+    /// Waits for the current pause to end and starts an operation. Calls `share` on every recheck, and returns `None`
+    /// as soon as the class is unthrottled.
     pub(super) async fn begin(&self, share: impl Fn() -> u32) -> Option<Paced<'_>> {
         loop {
             let has = share();
@@ -65,11 +64,11 @@ impl Pace {
 impl Drop for Paced<'_> {
     fn drop(&mut self) {
         let pace = self.pace;
-        // It may have begun with few and ended with many beside it, or the other way round.
+        // Concurrency may have changed during the operation, so use the larger value.
         let beside = self.beside.max(pace.running.get());
         pace.running.set(pace.running.get() - 1);
         if !crate::in_shard() {
-            // The shard has ended, and what it had begun is dropped.
+            // The shard has exited and its tasks are being dropped, so there is no clock.
             return;
         }
         let ended = now();
@@ -83,7 +82,7 @@ impl Drop for Paced<'_> {
     }
 }
 
-/// For how long nothing of a class begins after an operation that took so long.
+/// Returns the pause after an operation that took `took`.
 fn rest_after(took: Duration, share: u32, beside: u32) -> Duration {
     let share = share.clamp(1, FULL_SHARE);
     let rest = took * (FULL_SHARE - share) / share / beside.max(1);

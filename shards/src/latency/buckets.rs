@@ -1,20 +1,20 @@
-//! The buckets of every histogram: log-linear, fixed.
+//! The fixed log-linear buckets of all latency histograms.
 //!
-//! Eight buckets to each power of two, so that a bucket is an eighth of what it stands for, or
-//! less; below 2 us they are 256 ns wide. The last one holds all that is longer than 4.5 minutes.
+//! There are eight buckets per power of two, so a bucket's width is at most an eighth of its value. Below 2 µs, buckets
+//! are 256 ns wide. The last bucket also holds everything above 4.5 minutes.
 
-/// How many buckets there are.
+/// Number of buckets.
 pub(super) const BUCKETS: usize = 224;
 
-/// Nanoseconds are looked at in units of 2 to this.
+/// Base-2 logarithm of the resolution in nanoseconds.
 const UNIT_BITS: u32 = 8;
 
-/// Each power of two has 2 to this many buckets.
+/// Base-2 logarithm of the number of buckets per power of two.
 const PARTS_BITS: u32 = 3;
 
 const PARTS: u64 = 1 << PARTS_BITS;
 
-/// The bucket of a time.
+/// Returns the bucket index of a duration.
 pub(super) fn bucket_of(nanos: u64) -> usize {
     let units = nanos >> UNIT_BITS;
     let shift = (units | PARTS).ilog2() - PARTS_BITS;
@@ -22,7 +22,7 @@ pub(super) fn bucket_of(nanos: u64) -> usize {
     (bucket as usize).min(BUCKETS - 1)
 }
 
-/// The first nanosecond behind a bucket; for the last one, of what it would be if it were one.
+/// Returns a bucket's exclusive upper bound in nanoseconds. For the open-ended last bucket, returns the nominal bound.
 pub(super) fn bucket_ends_at(bucket: usize) -> u64 {
     let next = bucket as u64 + 1;
     let units = match (next / PARTS).checked_sub(1) {

@@ -1,12 +1,10 @@
-//! How long requests took, and in which of their stages: histograms of each shard.
+//! Per-shard histograms of request latency, in total and by stage.
 //!
-//! Owns the names of the stages and one row of cells for each shard of a process. As with the
-//! counters, a cell has one writer, its shard, and any thread may read it: to record is some plain
-//! adds, and to read costs the shard nothing. Must not know what a kind of request is: it has a
-//! number, and who reads has the names.
+//! As with the counters, each cell is written only by its shard and may be read by any thread. Recording is a few plain
+//! adds, and reading costs the shard nothing. Request kinds are opaque numbers here; the reader maps them to names.
 //!
-//! Bounds: a kind's cells are made when it is first recorded, some 40 KiB, and there are
-//! [`KINDS_MAX`] kinds at most; nothing grows after that.
+//! Limits: a kind's cells (about 40 KiB) are allocated on its first use, and there are at most [`KINDS_MAX`] kinds.
+//! Memory does not grow after that.
 
 mod buckets;
 mod packed;
@@ -21,29 +19,29 @@ pub use packed::PackedSnapshot;
 
 use crate::context::{self, ShardId};
 
-/// Kinds of requests that can be told apart.
+/// The maximum number of distinct request kinds.
 pub const KINDS_MAX: usize = 128;
 
 macro_rules! stages {
     ($($(#[$doc:meta])+ $variant:ident => $name:literal,)+) => {
-        /// A stage of a request's way. Together the stages that a request passed take as long as
-        /// the request.
+        /// A stage of request processing. The times of a request's stages add up to its total latency.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
         pub enum Stage {
             $($(#[$doc])+ $variant,)+
         }
 
         impl Stage {
-            /// All of them, in the order in which a request passes them.
+            /// All stages, in processing order.
             pub const ALL: &'static [Stage] = &[$(Stage::$variant,)+];
 
-            /// Visits them in that order, unrolled: a loop would double the instructions of recording a request.
+            /// Visits all stages in order. Unrolled, because a loop would double the instructions needed to record a
+            /// request.
             #[inline(always)]
             fn each(mut visit: impl FnMut(Stage)) {
                 $(visit(Stage::$variant);)+
             }
 
-            /// The name in metrics.
+            /// Returns the stage's name in metrics.
             pub const fn name(self) -> &'static str {
                 match self {
                     $(Stage::$variant => $name,)+
@@ -54,45 +52,45 @@ macro_rules! stages {
 }
 
 stages! {
-    /// From the frame's length until all of it had arrived.
+    /// Receiving the request, from its length prefix to its last byte.
     Read => "read",
-    /// Until those before it on its connection let it begin.
-    Order => "order",
-    /// Decoding, and for a produce the checks of its batches.
-    Check => "check",
-    /// To the owning shard and back.
-    Mesh => "mesh",
-    /// Appending in memory, with the wait for room in the log.
+    /// Waiting for earlier requests on the same connection.
+    Order => "request_queue",
+    /// Decoding the request and, for Produce, validating its record batches.
+    Check => "validate",
+    /// The round trip to the owning shard.
+    Mesh => "cross_shard",
+    /// Appending in memory, including any wait for WAL capacity.
     Append => "append",
-    /// Until a commit took the batch.
-    Queue => "queue",
-    /// The commit's write.
-    Write => "write",
-    /// The commit's sync.
-    Sync => "sync",
-    /// Until the request went on after what it waited for.
-    Wake => "wake",
-    /// What a request that is no produce does, and waits for: a parked fetch too, but not a fetch's wait for
+    /// Waiting to be included in a WAL batch.
+    Queue => "wal_queue",
+    /// Writing the WAL batch.
+    Write => "wal_write",
+    /// Fsyncing the WAL batch.
+    Sync => "wal_fsync",
+    /// Waiting for the request's task to resume after the awaited event.
+    Wake => "wakeup",
+    /// Handling a request other than Produce, including its waits. Includes a fetch's long poll, but not its wait for
     /// other shards.
     Handle => "handle",
-    /// Encoding the answer and giving it to the socket, behind the answers before it.
-    Reply => "reply",
+    /// Encoding the response and writing it to the socket, after earlier responses.
+    Reply => "response_send",
 }
 
-/// How many stages there are.
+/// Number of stages.
 pub const STAGES: usize = Stage::ALL.len();
 
-/// How long one request was in each of its stages, in nanoseconds.
+/// The time that one request spent in each stage, in nanoseconds.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct StageTimes {
     nanos: [u64; STAGES],
-    /// A bit for each stage that was passed.
+    /// A bit mask of the stages that the request went through.
     passed: u16,
     total: u64,
 }
 
 impl StageTimes {
-    /// The request was that long in the stage; what it was there before counts too.
+    /// Adds `nanos` to the time spent in `stage`.
     #[inline]
     pub fn add(&mut self, stage: Stage, nanos: u64) {
         self.nanos[stage as usize] += nanos;
@@ -100,13 +98,13 @@ impl StageTimes {
         self.passed |= 1 << stage as usize;
     }
 
-    /// The time in that stage; `None` if it was not passed.
+    /// Returns the time spent in `stage`, or `None` if the request skipped it.
     pub fn of(&self, stage: Stage) -> Option<u64> {
         let passed = self.passed & (1 << stage as usize) != 0;
         passed.then_some(self.nanos[stage as usize])
     }
 
-    /// The whole request.
+    /// Returns the request's total latency.
     pub fn total(&self) -> u64 {
         self.total
     }
@@ -114,12 +112,12 @@ impl StageTimes {
 
 type Cells = [AtomicU64; BUCKETS];
 
-/// A kind of request on one shard.
+/// The histograms of one request kind on one shard.
 struct Kind {
-    /// Of the whole requests: how many in each bucket, and how long those were in each stage.
+    /// The histogram of total latency and, for each of its buckets, the summed time per stage.
     totals: Cells,
     stages_of_totals: [[AtomicU64; STAGES]; BUCKETS],
-    /// Of each stage by itself.
+    /// One histogram per stage.
     stages: [Cells; STAGES],
 }
 
@@ -127,7 +125,8 @@ fn zeros<const N: usize>() -> [AtomicU64; N] {
     std::array::from_fn(|_| AtomicU64::new(0))
 }
 
-/// For the cell's own shard only: one writer, so nothing is lost between the two.
+/// Adds to a cell. Only the owning shard may call this; with a single writer, a separate load and store cannot lose an
+/// update.
 fn add(cell: &AtomicU64, count: u64) {
     cell.store(
         cell.load(Ordering::Relaxed).wrapping_add(count),
@@ -162,10 +161,10 @@ impl Kind {
     }
 }
 
-/// One shard's kinds.
+/// One shard's histograms, indexed by request kind.
 struct Row(Box<[OnceLock<Box<Kind>>]>);
 
-/// The histograms of all shards of a process. Clones are the same cells; readable on any thread.
+/// The latency histograms of all shards in a process. Clones share the histograms, and any thread may read them.
 #[derive(Clone)]
 pub struct Latencies {
     rows: Arc<[Row]>,
@@ -178,7 +177,7 @@ impl std::fmt::Debug for Latencies {
 }
 
 impl Latencies {
-    /// Nothing recorded, for a process of that many shards.
+    /// Creates empty histograms for `shards` shards.
     pub(crate) fn new(shards: u16) -> Latencies {
         let row = |_| Row((0..KINDS_MAX).map(|_| OnceLock::new()).collect());
         Latencies {
@@ -186,7 +185,7 @@ impl Latencies {
         }
     }
 
-    /// For the shard itself only. A kind that has no number here is not recorded.
+    /// Records a request. Only `shard` itself may call this. An out-of-range `kind` is ignored.
     fn record(&self, shard: ShardId, kind: usize, times: &StageTimes) {
         let row = &self.rows[usize::from(shard.0)];
         if let Some(kind) = row.0.get(kind) {
@@ -194,12 +193,12 @@ impl Latencies {
         }
     }
 
-    /// How many shards there are.
+    /// Returns the number of shards.
     pub fn shards(&self) -> u16 {
-        u16::try_from(self.rows.len()).expect("made for a count of shards")
+        u16::try_from(self.rows.len()).expect("the shard count fits in u16")
     }
 
-    /// What a shard has recorded of a kind; `None` if nothing.
+    /// Returns a snapshot of one request kind on one shard, or `None` if nothing has been recorded.
     ///
     /// # Panics
     /// If the process has no such shard.
@@ -224,28 +223,28 @@ impl Latencies {
     }
 }
 
-/// How often each bucket was met.
+/// A latency histogram: the number of samples in each bucket.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Histogram {
     counts: Vec<u64>,
-    /// All times together.
+    /// The sum of all samples, in nanoseconds.
     pub sum_ns: u64,
 }
 
 impl Histogram {
-    /// How many times it holds.
+    /// Returns the number of samples.
     pub fn count(&self) -> u64 {
         self.counts.iter().sum()
     }
 
-    /// How many there are of less than `nanos`, which must be where a bucket ends: powers of two
-    /// from 256 on are.
+    /// Returns the number of samples below `nanos`, which must be a bucket boundary. All powers of two from 256 up are
+    /// boundaries.
     pub fn count_below(&self, nanos: u64) -> u64 {
         let last = bucket_of(nanos.saturating_sub(1));
         self.counts.iter().take(last + 1).sum()
     }
 
-    /// From where to where each bucket goes that was met, in nanoseconds, and how often it was.
+    /// Returns the lower bound, upper bound (both in nanoseconds) and count of each non-empty bucket.
     pub fn buckets(&self) -> impl Iterator<Item = (u64, u64, u64)> + '_ {
         let met = self
             .counts
@@ -270,7 +269,7 @@ fn merge(into: &mut [u64], from: &[u64]) {
     }
 }
 
-/// What was recorded of a kind, as it was at some moment.
+/// A point-in-time copy of one request kind's histograms.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Snapshot {
     totals: Vec<u64>,
@@ -278,26 +277,26 @@ pub struct Snapshot {
     stages: Vec<Histogram>,
 }
 
-/// The requests at a percentile.
+/// The histogram bucket that contains a percentile, with its breakdown by stage.
 #[derive(Clone, PartialEq, Debug)]
 pub struct AtPercentile {
-    /// They took at least this long, and less than `below_ns`.
+    /// The bucket's inclusive lower bound, in nanoseconds.
     pub from_ns: u64,
-    /// See `from_ns`.
+    /// The bucket's exclusive upper bound, in nanoseconds.
     pub below_ns: u64,
-    /// How many such requests there were.
+    /// Number of requests in the bucket.
     pub requests: u64,
-    /// How long they were in each stage, on average, in the order of [`Stage::ALL`].
+    /// The mean time that these requests spent in each stage, in the order of [`Stage::ALL`].
     pub stages_ns: [u64; STAGES],
 }
 
 impl Snapshot {
-    /// How many requests it holds.
+    /// Returns the number of requests.
     pub fn count(&self) -> u64 {
         self.totals.iter().sum()
     }
 
-    /// The whole requests.
+    /// Returns the histogram of total latency.
     pub fn total(&self) -> Histogram {
         let sums = self.stages.iter().map(|stage| stage.sum_ns);
         Histogram {
@@ -306,12 +305,12 @@ impl Snapshot {
         }
     }
 
-    /// One stage of them.
+    /// Returns the histogram of one stage.
     pub fn stage(&self, stage: Stage) -> &Histogram {
         &self.stages[stage as usize]
     }
 
-    /// Adds what another shard has recorded of the same kind.
+    /// Adds another shard's snapshot of the same request kind.
     pub fn merge(&mut self, other: &Snapshot) {
         merge(&mut self.totals, &other.totals);
         for (into, from) in self
@@ -326,14 +325,13 @@ impl Snapshot {
         }
     }
 
-    /// The requests of which `percent` of all took no longer, and where they spent it. `None`
-    /// without requests.
+    /// Returns the bucket that contains the `percent` percentile, or `None` if there are no requests.
     pub fn at_percentile(&self, percent: f64) -> Option<AtPercentile> {
         let count = self.count();
         if count == 0 {
             return None;
         }
-        // The rank of the request, counted from one.
+        // The one-based rank of the request at the percentile.
         let rank = (percent.clamp(0.0, 100.0) / 100.0 * count as f64).ceil();
         let rank = (rank as u64).clamp(1, count);
         let mut passed = 0;
@@ -358,7 +356,7 @@ impl Snapshot {
     }
 }
 
-/// Records one request on the current shard. Outside a shard nothing is recorded.
+/// Records one request on the current shard. Does nothing outside a shard.
 pub fn record_latency(kind: usize, times: &StageTimes) {
     context::with_current(|context| context.figures.latencies.record(context.id, kind, times));
 }

@@ -1,25 +1,25 @@
-//! A snapshot in little room: nearly all of its cells are zero.
+//! A compact encoding of latency snapshots, whose cells are nearly all zero.
 
 use super::buckets::BUCKETS;
 use super::{Histogram, STAGES, Snapshot};
 
-/// What was recorded of a kind in some interval.
+/// A run-length encoded snapshot of one request kind over an interval.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct PackedSnapshot(Box<[u8]>);
 
 impl PackedSnapshot {
-    /// Bytes that it takes.
+    /// Returns the encoded size in bytes.
     pub fn bytes(&self) -> usize {
         self.0.len()
     }
 
-    /// What was packed.
+    /// Decodes the snapshot.
     pub fn unpacked(&self) -> Snapshot {
         let mut snapshot = Snapshot::empty();
         let mut rest = &*self.0;
         let mut cells = snapshot.cells_mut();
         while let Some(zeros) = take(&mut rest) {
-            let zeros = usize::try_from(zeros).expect("fewer than there are cells");
+            let zeros = usize::try_from(zeros).expect("a run is shorter than the snapshot");
             let cell = cells.nth(zeros).expect("a cell that was packed");
             *cell = take(&mut rest).expect("a cell has a value");
         }
@@ -28,7 +28,7 @@ impl PackedSnapshot {
     }
 }
 
-/// Seven bits a byte, the lowest first; the highest bit says that more follow.
+/// Appends `value` as an unsigned LEB128 varint.
 fn put(into: &mut Vec<u8>, mut value: u64) {
     while value >= 0x80 {
         into.push(value as u8 | 0x80);
@@ -51,7 +51,7 @@ fn take(from: &mut &[u8]) -> Option<u64> {
 }
 
 impl Snapshot {
-    /// Nothing recorded.
+    /// Returns an empty snapshot.
     pub fn empty() -> Self {
         let histogram = Histogram {
             counts: vec![0; BUCKETS],
@@ -71,7 +71,7 @@ impl Snapshot {
         self.totals.iter_mut().chain(of_totals).chain(stages)
     }
 
-    /// What was recorded since an earlier one of the same kind and shard.
+    /// Returns the difference from an earlier snapshot of the same request kind and shard.
     #[must_use]
     pub fn since(mut self, earlier: &Snapshot) -> Snapshot {
         let mut earlier = earlier.clone();
@@ -81,7 +81,7 @@ impl Snapshot {
         self
     }
 
-    /// The same in little room.
+    /// Encodes the snapshot compactly.
     pub fn packed(mut self) -> PackedSnapshot {
         let mut bytes = Vec::new();
         let mut zeros = 0;

@@ -44,7 +44,7 @@ fn a_request_is_as_long_as_its_stages() {
     assert_eq!(times(&[(Stage::Mesh, 0)]).of(Stage::Mesh), Some(0));
 }
 
-/// A hundred short requests on one shard, and on the other one that waited long for its sync.
+/// Records 100 fast requests on one shard, and one request with a slow fsync on the other.
 fn recorded() -> Latencies {
     let mut simulation = Simulation::new(1);
     let seen = Rc::new(RefCell::new(None));
@@ -55,7 +55,7 @@ fn recorded() -> Latencies {
     });
     simulation.run(crate::sleep(std::time::Duration::from_secs(1)));
     let all = seen.borrow_mut().take();
-    all.expect("it was started")
+    all.expect("the process has started")
 }
 
 async fn record_on(me: ShardId) {

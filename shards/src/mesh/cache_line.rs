@@ -1,9 +1,8 @@
-//! Keeps what different cores write on different cache lines.
+//! Cache line padding, to prevent false sharing.
 
 use std::ops::Deref;
 
-/// A value with cache lines of its own. 128 bytes, because the prefetcher of current x86 cores
-/// fetches lines in pairs.
+/// A value on its own cache lines. Aligned to 128 bytes, because current x86 cores prefetch lines in pairs.
 #[repr(align(128))]
 pub(super) struct CacheLine<T>(pub(super) T);
 

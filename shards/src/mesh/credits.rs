@@ -1,11 +1,10 @@
-//! How many requests a shard may have under way to one other shard.
+//! Credit-based flow control for the requests from one shard to another.
 //!
-//! A credit reserves three things at once: a slot in the ring there, the peer's attention, and a
-//! slot in the ring back for the reply. It comes back with the reply. So neither a request nor a
-//! reply ever finds its ring full, and no reply waits for anything.
+//! A credit reserves a slot in the request ring, the peer's capacity to handle the request, and a slot in the return
+//! ring for the reply. It is released when the reply arrives. So neither ring ever fills up, and replies never wait.
 //!
-//! When there is none left, senders queue here, first come first served; their queue is as long as
-//! there are tasks that send, which the callers bound. Single-threaded: it lives on the sender's shard.
+//! When no credit is free, senders wait in a FIFO queue. Its length is the number of sending tasks, which callers must
+//! limit. The type is single-threaded and lives on the sending shard.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -13,12 +12,12 @@ use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
-/// See the module.
+/// The credits for requests to one peer shard.
 pub(super) struct Credits {
     limit: usize,
     free: Cell<usize>,
     closed: Cell<bool>,
-    /// Tickets rise from front to back.
+    /// Waiting senders, in ascending ticket order.
     queue: RefCell<VecDeque<Waiter>>,
     next_ticket: Cell<u64>,
     waits: Cell<u64>,
@@ -29,7 +28,7 @@ struct Waiter {
     waker: Waker,
 }
 
-/// No credit will be had any more: the peer is gone.
+/// The error returned when waiting for a credit after the peer has left the mesh.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct CreditsClosed;
 
@@ -45,7 +44,7 @@ impl Credits {
         }
     }
 
-    /// A credit, if there is one and nobody waits for it: no sender overtakes another.
+    /// Takes a credit if one is free and no other sender is waiting.
     pub(super) fn try_take(&self) -> bool {
         if self.free.get() == 0 || !self.queue.borrow().is_empty() {
             return false;
@@ -54,7 +53,7 @@ impl Credits {
         true
     }
 
-    /// Waits for a credit, in the order of the first polls.
+    /// Waits for a credit. Waiters are served in the order of their first poll.
     pub(super) fn take(&self) -> Take<'_> {
         Take {
             credits: self,
@@ -62,14 +61,14 @@ impl Credits {
         }
     }
 
-    /// A reply came: its credit is free for the next request.
+    /// Releases a credit after its reply has arrived.
     pub(super) fn give_back(&self) {
         self.free.set(self.free.get() + 1);
         assert!(self.free.get() <= self.limit, "more replies than requests");
         self.wake_first();
     }
 
-    /// Ends all waiting, now and later.
+    /// Fails all current and future waits.
     pub(super) fn close(&self) {
         self.closed.set(true);
         let wakers: Vec<Waker> = self
@@ -85,7 +84,7 @@ impl Credits {
         self.closed.get()
     }
 
-    /// How often a sender had to wait.
+    /// Returns how often a sender has had to wait.
     pub(super) fn waits(&self) -> u64 {
         self.waits.get()
     }
@@ -110,7 +109,7 @@ impl Credits {
             queue.remove(index);
         }
         drop(queue);
-        // Whoever is first now may not have been told of the credits that are free.
+        // The new head of the queue may not have been woken for the free credits.
         if self.free.get() > 0 {
             self.wake_first();
         }
@@ -130,12 +129,12 @@ impl Credits {
     fn renew(&self, ticket: u64, waker: &Waker) {
         let mut queue = self.queue.borrow_mut();
         let index = queue.binary_search_by_key(&ticket, |w| w.ticket);
-        let index = index.expect("who waits is in the queue until it leaves");
+        let index = index.expect("a waiter stays queued until it leaves");
         queue[index].waker.clone_from(waker);
     }
 }
 
-/// See [`Credits::take`]. Dropped, it leaves the queue.
+/// The future returned by [`Credits::take`]. Dropping it leaves the queue.
 pub(super) struct Take<'a> {
     credits: &'a Credits,
     ticket: Option<u64>,

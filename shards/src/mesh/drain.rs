@@ -1,7 +1,7 @@
-//! The task that empties a shard's inbound rings, always: also while the outbound ones are full.
+//! The task that drains a shard's inbound rings, even while its outbound rings are full.
 //!
-//! It never waits for anything but messages: a request that cannot be answered at once goes on in a
-//! task of its own, and a reply has its slot. So two shards that fill each other's rings both go on.
+//! It waits only for messages. A request that cannot be completed immediately continues in its own task, and every
+//! reply has a reserved slot. So two shards that fill each other's rings cannot deadlock.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -13,24 +13,24 @@ use super::endpoint::Endpoint;
 use super::look_on::LookOn;
 use crate::{now, task};
 
-/// Messages handled from one peer before the next peer's turn.
+/// The maximum number of messages handled from one peer before moving to the next.
 const TURN_MESSAGES: usize = 32;
 
-/// Messages handled before the shard's other tasks have their turn.
+/// Number of messages handled before yielding to the shard's other tasks.
 const POLL_MESSAGES: usize = 256;
 
-/// How long messages are handled before the shard's other tasks, its sockets and its files have
-/// their turn: one message may carry much.
+/// The time spent handling messages before yielding to other tasks and I/O. Needed in addition to the count, because
+/// one message may be expensive.
 const POLL_MAX: Duration = Duration::from_micros(250);
 
-/// Ends when the mesh was closed on this shard; dropped before, it closes it.
+/// The drain task's future. Completes when this shard's endpoint is closed, and closes the endpoint if dropped earlier.
 pub(super) struct Drain<Q: 'static, A: 'static> {
     endpoint: Rc<Endpoint<Q, A>>,
     look_on: LookOn,
 }
 
 impl<Q, A> Drain<Q, A> {
-    /// For the current shard.
+    /// Creates the drain task for the current shard.
     pub(super) fn new(endpoint: Rc<Endpoint<Q, A>>) -> Drain<Q, A> {
         Drain {
             endpoint,
@@ -38,7 +38,7 @@ impl<Q, A> Drain<Q, A> {
         }
     }
 
-    /// One turn for each peer, of one message at least. How many messages there were.
+    /// Handles a limited number of messages from each peer, normally at least one. Returns the number handled.
     fn turn(&self) -> usize {
         let mut handled = 0;
         let peers = self.endpoint.peers();
@@ -62,18 +62,18 @@ impl<Q, A> Drain<Q, A> {
         handled
     }
 
-    /// Nothing to pop, and no peer's end to be noticed.
+    /// Returns whether all inbound rings are empty and no peer disconnect is pending.
     fn is_idle(&self) -> bool {
         let mut peers = self.endpoint.peers().iter();
         peers.all(|peer| peer.link.is_empty() && (peer.is_lost() || !peer.link.is_finished()))
     }
 
-    /// Nothing was found: looks on, or sleeps. False if something has come meanwhile.
+    /// Busy-polls or prepares to sleep after finding no messages. Returns false if one has arrived meanwhile.
     fn rest(&mut self, cx: &mut Context<'_>) -> bool {
         if self.look_on.again(cx) {
             return true;
         }
-        // SAFETY: this shard's one drain task is the sleeper of its bell.
+        // SAFETY: this shard's single drain task is the only sleeper on its wake cell.
         unsafe { self.endpoint.bell().announce(cx.waker()) };
         self.is_idle()
     }
@@ -89,7 +89,7 @@ impl<Q, A> Future for Drain<Q, A> {
         let mut handled = 0;
         let began = now();
         while !this.endpoint.is_closed() {
-            // SAFETY: this shard's one drain task is the sleeper of its bell.
+            // SAFETY: this shard's single drain task is the only sleeper on its wake cell.
             unsafe { this.endpoint.bell().rise() };
             let count = this.turn();
             handled += count;

@@ -1,8 +1,7 @@
-//! A shard's end of the mesh: all that its handles and its drain task share.
+//! A shard's mesh endpoint: the single-threaded state shared by its handles and its drain task.
 //!
-//! Single-threaded. Invariants: what is under way to a peer is covered by a credit of that peer's;
-//! nothing here is borrowed while a handler, a waker or a destructor of a message runs, for each of
-//! them may come back with a send.
+//! Invariants: every in-flight request to a peer holds one of that peer's credits. Nothing here is borrowed while a
+//! handler, a waker or a message's destructor runs, because each may reenter by sending.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -18,38 +17,38 @@ use super::reply::{MeshClosed, PendingReply, Replies, ReplySlot};
 use super::wake_cell::WakeCell;
 use crate::{ShardId, spawn, task};
 
-/// The name of the tasks that finish what a handler could not answer at once.
+/// The name of the tasks that finish requests whose handler did not reply immediately.
 const TASK_NAME: &str = "mesh request";
 
-/// What a handler answers: see [`Mesh::serve_answers`](super::Mesh::serve_answers).
+/// The result of a request handler; see [`Mesh::serve_answers`](super::Mesh::serve_answers).
 pub enum Answer<A> {
-    /// The reply itself: nothing is allocated, nothing is spawned.
+    /// An immediate reply, which needs no allocation or task.
     Now(A),
-    /// Polled once in place, and spawned if it is pending then.
+    /// A future that is polled once inline, and spawned as a task if it is still pending.
     Later(LocalBoxFuture<'static, A>),
 }
 
-/// What this shard has counted since it attached.
+/// This shard's mesh counters since it attached.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct MeshStats {
     /// Requests and replies sent to other shards.
     pub messages_sent: u64,
-    /// How many of them had to wake the other shard.
+    /// Number of sent messages that had to wake the receiving shard.
     pub wakes: u64,
-    /// How often a request had to wait for a credit.
+    /// Number of requests that had to wait for a credit.
     pub credit_waits: u64,
 }
 
 type Handler<Q, A> = Rc<dyn Fn(ShardId, Q) -> Answer<A>>;
 
-/// See the module.
+/// One shard's mesh state.
 pub(super) struct Endpoint<Q, A> {
     pub(super) me: ShardId,
     peers: Vec<Peer<Q, A>>,
     bell: Bell,
     replies: Rc<Replies<A>>,
     handler: RefCell<Option<Handler<Q, A>>>,
-    /// Requests that came before there was a handler; as many as the peers have credits.
+    /// Requests that arrived before a handler was set. Bounded by the peers' credits.
     unserved: RefCell<VecDeque<(ShardId, ReplySlot, Q)>>,
     messages_sent: Cell<u64>,
     wakes: Cell<u64>,
@@ -62,7 +61,7 @@ pub(super) struct Peer<Q, A> {
 }
 
 impl<Q, A> Peer<Q, A> {
-    /// Its end has been noticed.
+    /// Returns whether the peer's disconnect has been processed.
     pub(super) fn is_lost(&self) -> bool {
         self.credits.is_closed()
     }
@@ -116,10 +115,10 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
         self.replies.entries_in_use()
     }
 
-    /// None for this shard itself. Panics if there is no such shard.
+    /// Returns the peer for `shard`, or `None` for this shard itself. Panics if there is no such shard.
     fn peer(&self, shard: ShardId) -> Option<&Peer<Q, A>> {
         assert!(shard.0 < self.shards(), "{shard} of {}", self.shards());
-        // Peers stand in order, with a gap where we would be.
+        // Peers are in shard order, without an entry for this shard.
         let index = match shard.cmp(&self.me) {
             std::cmp::Ordering::Less => shard.0,
             std::cmp::Ordering::Equal => return None,
@@ -128,7 +127,7 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
         Some(&self.peers[usize::from(index)])
     }
 
-    /// Hands `q` to the handler of `to`, having waited for a credit.
+    /// Waits for a credit, then sends `q` to the handler on shard `to`.
     pub(super) async fn send(self: &Rc<Self>, to: ShardId, q: Q) -> PendingReply<A> {
         match self.peer(to) {
             None => self.send_to_self(q),
@@ -154,7 +153,8 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
         reply
     }
 
-    /// A call of our own handler: no ring, no credit. What it holds is its caller's to bound.
+    /// Calls this shard's own handler directly, without a ring or a credit. The caller must limit the number of such
+    /// requests.
     fn send_to_self(self: &Rc<Self>, q: Q) -> PendingReply<A> {
         if self.is_closed() {
             return self.replies.closed();
@@ -173,13 +173,13 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
         self.wakes.set(self.wakes.get() + u64::from(woke));
     }
 
-    /// From now on `handler` gets the requests, first those that came before it.
+    /// Installs `handler`, after passing it the requests that arrived earlier.
     pub(super) fn serve(self: &Rc<Self>, handler: Handler<Q, A>) {
         assert!(
             self.handler.borrow().is_none(),
-            "a shard serves the mesh once"
+            "a shard may install only one mesh handler"
         );
-        // Set only afterwards, so that what comes meanwhile queues behind what came before.
+        // Install the handler only afterwards, so that new requests queue behind the earlier ones.
         loop {
             let next = self.unserved.borrow_mut().pop_front();
             let Some((from, slot, q)) = next else { break };
@@ -223,7 +223,7 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
         let answered = catch_unwind(AssertUnwindSafe(|| match handler(from, q) {
             Answer::Now(reply) => Ok(reply),
             Answer::Later(mut future) => {
-                // If it is pending, its own task polls it again at once: nobody need be woken.
+                // A no-op waker is enough: a pending future is polled again immediately by its own task.
                 let mut cx = Context::from_waker(Waker::noop());
                 match future.as_mut().poll(&mut cx) {
                     Poll::Ready(reply) => Ok(reply),
@@ -234,7 +234,7 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
         match answered {
             Ok(Ok(reply)) => debt.pay(reply),
             Ok(Err(future)) => spawn(TASK_NAME, async move { debt.pay(future.await) }).detach(),
-            // Logged and counted; the debt's destructor tells the caller.
+            // Log and count the panic. The guard's destructor sends the caller an error.
             Err(payload) => drop(task::caught(TASK_NAME, payload)),
         }
     }
@@ -255,7 +255,7 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
         );
     }
 
-    /// The peer has closed its end: whoever waits for it, or for a credit of its, goes without.
+    /// Handles a peer that has closed its endpoint: fails all waits for its replies and credits.
     pub(super) fn lose(&self, peer: &Peer<Q, A>) {
         if !peer.credits.is_closed() {
             peer.credits.close();
@@ -263,7 +263,7 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
         }
     }
 
-    /// Ends this shard's part in the mesh: every peer learns of it, all that is owed fails.
+    /// Leaves the mesh: notifies every peer and fails all pending replies.
     pub(super) fn close(&self) {
         if self.closed.replace(true) {
             return;
@@ -276,16 +276,17 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
         let handler = self.handler.borrow_mut().take();
         let unserved = std::mem::take(&mut *self.unserved.borrow_mut());
         drop((handler, unserved));
-        // SAFETY: an endpoint stays on its shard and is the only one that sleeps by this bell.
+        // SAFETY: the endpoint stays on its shard and is the only sleeper on this wake cell.
         let drain = unsafe { self.bell.retire() };
-        // If it sleeps, it learns of the end.
+        // Wake the drain task, so that it sees the close.
         if let Some(drain) = drain {
             drain.wake();
         }
     }
 }
 
-/// A reply that we owe. Dropped unpaid (a panic, a cancelled task), it tells the caller so.
+/// A guard for a request that still needs a reply. If dropped without one, after a panic or a cancellation, it sends
+/// the caller an error.
 struct Debt<Q: 'static, A: 'static> {
     endpoint: Rc<Endpoint<Q, A>>,
     from: ShardId,

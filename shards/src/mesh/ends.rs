@@ -1,4 +1,4 @@
-//! The ends of a mesh, made together and then carried each to its shard.
+//! Creates the endpoints of a mesh, which are then moved to their shards.
 
 use std::fmt;
 use std::rc::Rc;
@@ -9,16 +9,16 @@ use super::handle::Mesh;
 use super::link::{Links, links};
 use crate::{ShardId, shard, spawn};
 
-/// A mesh between `shards` shards for requests `Q` and replies `A`: one end for each, in order.
+/// Creates a mesh of `shards` shards for requests `Q` and replies `A`. Returns one endpoint per shard, in shard order.
 ///
-/// A shard has at most `capacity` requests under way to each other shard. A ring has
-/// `2 * capacity` slots (rounded up to a power of two) of the larger of `Q` and `A`, and there are
-/// `shards * (shards - 1)` rings; their memory is touched only as it is used.
+/// A shard has at most `capacity` requests in flight to each other shard. There are `shards * (shards - 1)` rings. Each
+/// has `2 * capacity` slots (rounded up to a power of two) that fit the larger of `Q` and `A`. Ring memory is touched
+/// only when used.
 pub fn mesh<Q: Send + 'static, A: Send + 'static>(
     shards: u16,
     capacity: usize,
 ) -> Vec<MeshEnds<Q, A>> {
-    assert!(capacity > 0, "without credits nothing can be asked");
+    assert!(capacity > 0, "mesh capacity must be at least 1");
     let end = |(index, links)| MeshEnds {
         me: ShardId(index),
         links,
@@ -27,7 +27,7 @@ pub fn mesh<Q: Send + 'static, A: Send + 'static>(
     (0..shards).zip(links(shards, capacity)).map(end).collect()
 }
 
-/// One shard's end of a mesh, on its way there. Dropped unattached, that shard is gone from it.
+/// One shard's mesh endpoint before it is attached. Dropping it removes that shard from the mesh.
 pub struct MeshEnds<Q, A> {
     me: ShardId,
     links: Links<Q, A>,
@@ -35,14 +35,14 @@ pub struct MeshEnds<Q, A> {
 }
 
 impl<Q: Send + 'static, A: Send + 'static> MeshEnds<Q, A> {
-    /// Whose end it is.
+    /// Returns the shard that this endpoint belongs to.
     pub fn shard(&self) -> ShardId {
         self.me
     }
 
-    /// Starts the drain task on the shard whose end it is. Panics on another.
+    /// Attaches the endpoint and starts its drain task. Panics if called on another shard.
     pub fn attach(self) -> Mesh<Q, A> {
-        assert_eq!(self.me, shard(), "an end of the mesh belongs to one shard");
+        assert_eq!(self.me, shard(), "a mesh endpoint must be attached on its own shard");
         let endpoint = Rc::new(Endpoint::new(self.me, self.links, self.capacity));
         let drain = Drain::new(Rc::clone(&endpoint));
         Mesh::new(endpoint, spawn("mesh drain", drain))

@@ -1,4 +1,4 @@
-//! What the code of a shard holds of the mesh.
+//! The public handle to a shard's mesh endpoint.
 
 use std::fmt;
 use std::rc::Rc;
@@ -9,8 +9,8 @@ use super::endpoint::{Answer, Endpoint, MeshStats};
 use super::reply::{MeshClosed, PendingReply};
 use crate::{ShardId, Task};
 
-/// This shard's handle of the mesh. When the last clone is dropped, or after [`close`](Self::close),
-/// the shard is gone from it. A handler that owns a clone keeps it: close it then.
+/// This shard's handle for cross-shard requests. The shard leaves the mesh when the last clone is dropped, or on
+/// [`close`](Self::close). A handler that owns a clone forms a reference cycle, so call `close` in that case.
 pub struct Mesh<Q: 'static, A: 'static> {
     pub(super) handle: Rc<Handle<Q, A>>,
 }
@@ -52,16 +52,15 @@ impl<Q: 'static, A: 'static> Mesh<Q, A> {
         }
     }
 
-    /// Sends `q` to `to` and returns as soon as it is on its way; waits for a credit if there is
-    /// none, in the order of the first polls. To this shard itself it is a direct call of the
-    /// handler, which takes no credit.
+    /// Sends `q` to shard `to` and returns once it is queued. If no credit is free, waits for one, in the order of the
+    /// first polls. A request to this shard calls the handler directly and needs no credit.
     ///
-    /// To a shard that is gone, the reply is [`MeshClosed`]. Panics if there is no such shard.
+    /// The reply is [`MeshClosed`] if the target has left the mesh. Panics if there is no such shard.
     pub async fn send(&self, to: ShardId, q: Q) -> PendingReply<A> {
         self.handle.endpoint.send(to, q).await
     }
 
-    /// As [`send`](Self::send), but gives `q` back when there is no credit, or others wait for one.
+    /// Like [`send`](Self::send), but returns `q` if no credit is free or other senders are waiting.
     pub fn try_send(&self, to: ShardId, q: Q) -> Result<PendingReply<A>, Q> {
         self.handle.endpoint.try_send(to, q)
     }
@@ -71,39 +70,37 @@ impl<Q: 'static, A: 'static> Mesh<Q, A> {
         self.handle.endpoint.send(to, q).await.await
     }
 
-    /// Hands all requests to `handler`, with the shard each is from. What the handler does before
-    /// it returns runs in the order of the ring, as does its future's first poll; a future that is
-    /// pending then goes on in a task of its own. A panic is logged, and its caller gets
-    /// [`MeshClosed`].
+    /// Installs `handler`, which receives each request and its source shard. The handler and the first poll of its
+    /// future run in request order. A future that is still pending continues in its own task. A panic is logged, and
+    /// the caller gets [`MeshClosed`].
     ///
-    /// Requests that came before are kept and handled now. Panics when called twice.
+    /// Requests that arrived earlier are handled now. Panics if called twice.
     pub fn serve(&self, handler: impl Fn(ShardId, Q) -> LocalBoxFuture<'static, A> + 'static) {
         self.serve_answers(move |from, q| Answer::Later(handler(from, q)));
     }
 
-    /// As [`serve`](Self::serve), for handlers which often have the reply at once: [`Answer::Now`]
-    /// allocates nothing.
+    /// Like [`serve`](Self::serve), for handlers that can often reply immediately. [`Answer::Now`] does not allocate.
     pub fn serve_answers(&self, handler: impl Fn(ShardId, Q) -> Answer<A> + 'static) {
         self.handle.endpoint.serve(Rc::new(handler));
     }
 
-    /// The shard this handle is of.
+    /// Returns the shard that this handle belongs to.
     pub fn shard(&self) -> ShardId {
         self.handle.endpoint.me
     }
 
-    /// How many shards the mesh joins.
+    /// Returns the number of shards in the mesh.
     pub fn shards(&self) -> u16 {
         self.handle.endpoint.shards()
     }
 
-    /// What this shard has counted.
+    /// Returns this shard's mesh counters.
     pub fn stats(&self) -> MeshStats {
         self.handle.endpoint.stats()
     }
 
-    /// Leaves the mesh: requests not yet handled are dropped, whoever awaits us gets
-    /// [`MeshClosed`], and so does whoever awaits another here. Handlers under way go on.
+    /// Leaves the mesh. Unhandled requests are dropped, and pending calls to and from this shard fail with
+    /// [`MeshClosed`]. Handlers that are already running continue.
     pub fn close(&self) {
         self.handle.endpoint.close();
     }

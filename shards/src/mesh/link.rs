@@ -1,4 +1,4 @@
-//! What a shard has of one other: a ring out, a ring in, and the other's wake cell.
+//! A link to one peer shard: an outbound ring, an inbound ring and the peer's wake cell.
 
 use super::cache_line::CacheLine;
 use super::reply::ReplySlot;
@@ -7,23 +7,23 @@ use super::sync::Arc;
 use super::wake_cell::WakeCell;
 use crate::ShardId;
 
-/// What travels in a ring: the requests of one shard, and its replies to the other's.
+/// A ring message: a request from the sending shard, or its reply to one of the receiver's requests.
 pub(super) enum Message<Q, A> {
     Request(ReplySlot, Q),
     Reply(ReplySlot, A),
-    /// Instead of a reply: the handler panicked or was ended.
+    /// Sent instead of a reply when the handler panicked or was cancelled.
     NoReply(ReplySlot),
 }
 
 /// The wake cell of a shard.
 pub(super) type Bell = Arc<CacheLine<WakeCell>>;
 
-/// See the module. Closed when dropped.
+/// One shard's side of a link to a peer. Closed when dropped.
 pub(super) struct Link<Q, A> {
     pub(super) peer: ShardId,
     out: Producer<Message<Q, A>>,
     inbox: Consumer<Message<Q, A>>,
-    /// The peer's.
+    /// The peer's wake cell.
     bell: Bell,
 }
 
@@ -42,8 +42,7 @@ impl<Q, A> Link<Q, A> {
         }
     }
 
-    /// Panics if the ring is full: the credits see to it that it never is.
-    /// True if it had to wake the peer.
+    /// Sends a message, and returns true if that woke the peer. Panics if the ring is full, which the credits prevent.
     pub(super) fn push(&self, message: Message<Q, A>) -> bool {
         if self.out.push(message).is_err() {
             unreachable!("a credit reserves a slot for a request and one for its reply");
@@ -59,12 +58,12 @@ impl<Q, A> Link<Q, A> {
         self.inbox.is_empty()
     }
 
-    /// The peer has closed its end, and all it had sent has been popped.
+    /// Returns whether the peer has closed the link and all its messages have been popped.
     pub(super) fn is_finished(&self) -> bool {
         self.inbox.is_finished()
     }
 
-    /// Tells the peer that nothing follows, and drops what it has sent. May be repeated.
+    /// Closes the outbound ring and drops the pending inbound messages. Idempotent.
     pub(super) fn close(&self) {
         self.out.close();
         self.bell.ring();
@@ -80,16 +79,15 @@ impl<Q, A> Drop for Link<Q, A> {
     }
 }
 
-/// What one shard has of the mesh.
+/// One shard's links and wake cell.
 pub(super) struct Links<Q, A> {
-    /// By which it is woken.
+    /// The cell through which peers wake this shard.
     pub(super) bell: Bell,
-    /// One for each other shard, in their order.
+    /// One link per other shard, in shard order.
     pub(super) links: Vec<Link<Q, A>>,
 }
 
-/// Joins each shard with each other. A ring holds `requests` requests of one side and the replies
-/// to as many of the other's.
+/// Links every pair of shards. Each ring holds `requests` requests and as many replies.
 pub(super) fn links<Q, A>(shards: u16, requests: usize) -> Vec<Links<Q, A>> {
     let unlinked = || Links {
         bell: Arc::new(CacheLine(WakeCell::new())),

@@ -1,31 +1,32 @@
-//! What the drain task of a spinning shard does in place of sleeping.
+//! Busy-polling for the drain task of a spinning shard.
 //!
-//! It stays among the shard's ready tasks, and each of them has its turn between two looks. That is
-//! many times cheaper than sleep and wake, for both sides: nobody has to be woken, and the engine
-//! makes no pass over its files and sockets in between. So that those wait no longer than for a few
-//! microseconds, each [`LOOKS`] looks make room for such a pass, which itself takes about as long.
+//! Instead of sleeping, the task stays ready, and every other ready task runs between two of its polls. This is many
+//! times cheaper for both sides: no wakeup is needed, and the engine does not poll for I/O in between. To delay I/O by
+//! no more than a few microseconds, the task allows an I/O poll after every [`LOOKS`] polls, which together take about
+//! as long as one I/O poll.
 
 use std::task::Context;
 use std::time::Duration;
 
 use crate::{Instant, Poll, now, task};
 
-/// Looks in a row without a pass of the engine.
+/// Number of consecutive ring polls between two I/O polls of the engine.
 const LOOKS: u32 = 64;
 
-/// See the module.
+/// The busy-polling state of the drain task.
 pub(super) struct LookOn {
     poll: Poll,
-    /// Looks since the engine's last pass that we know of.
+    /// Ring polls since the last known I/O poll.
     looks: u32,
-    /// Something came since the last look that found nothing.
+    /// Whether a message has arrived since the last empty poll.
     has_had_some: bool,
-    /// With `Poll::Adaptive`: when to sleep. None while nothing has come since it slept.
+    /// With `Poll::Adaptive`, the time at which to stop polling and sleep. `None` if no message has arrived since the
+    /// last sleep.
     until: Option<Instant>,
 }
 
 impl LookOn {
-    /// As the current shard polls.
+    /// Creates the state for the current shard's poll mode.
     pub(super) fn here() -> LookOn {
         LookOn {
             poll: task::idle_poll(),
@@ -35,12 +36,13 @@ impl LookOn {
         }
     }
 
-    /// Messages came.
+    /// Records that messages arrived.
     pub(super) fn had_some(&mut self) {
         self.has_had_some = true;
     }
 
-    /// Nothing came. True if the task is woken for another look; false if it is to sleep.
+    /// Handles an empty poll. Returns true if the task has been rescheduled to poll again, and false if it should
+    /// sleep.
     pub(super) fn again(&mut self, cx: &mut Context<'_>) -> bool {
         let poll = self.poll;
         match poll {
@@ -65,7 +67,7 @@ impl LookOn {
         if std::mem::take(&mut self.has_had_some) {
             self.until = Some(now() + spin);
         }
-        // The clock is looked at once a pass.
+        // Read the clock only once per I/O poll.
         if self.looks == 0 && self.until.is_some_and(|until| now() >= until) {
             self.until = None;
         }

@@ -1,22 +1,21 @@
-//! The mesh: how shards ask each other.
+//! The mesh: request-reply messaging between shards.
 //!
-//! Owns, for each ordered pair of shards, one bounded ring with one producer and one consumer; for
-//! each shard a cell where it says that it sleeps; and the flags that coalesce ([`ReadySet`]).
-//! Must not know what is asked or answered. The lock-free parts are [`ring`], [`wake_cell`] and
-//! [`ready_set`]; with the link and the credits on top they run under loom in `tests/loom`.
+//! It consists of one bounded single-producer, single-consumer ring per ordered pair of shards, one wake cell per
+//! shard, and coalescing readiness flags ([`ReadySet`]). It is generic over the message types. The lock-free parts are
+//! [`ring`], [`wake_cell`] and [`ready_set`]; `tests/loom` model-checks them together with the links and credits.
 //!
 //! Invariants:
-//! - Requests of one shard to one other are handled in the order in which they were sent.
-//! - A request takes a credit, which reserves its slot and the slot of its reply: replies never
-//!   wait. Without a credit, [`Mesh::send`] waits, and with it whatever fed the sender (a
-//!   connection stops reading its socket). Nothing is dropped.
-//! - A shard always drains its inbound rings. A handler's synchronous part runs in the drain task,
-//!   so it must be short; what it awaits runs in a task of its own.
-//! - A peer is woken only if it sleeps; a spinning shard does not, see [`look_on`].
+//! - Requests from one shard to another are handled in the order in which they were sent.
+//! - A request takes a credit, which reserves ring slots for it and its reply, so replies never wait. Without a credit,
+//!   [`Mesh::send`] waits, and the backpressure propagates (a connection stops reading its socket). No message is
+//!   dropped.
+//! - A shard always drains its inbound rings. A handler's synchronous part runs in the drain task and must be short;
+//!   anything it awaits runs in a separate task.
+//! - A peer is woken only if it is asleep. A spinning shard never sleeps; see look_on.rs.
 //!
-//! Credits bound what each shard has under way, so a handler may await another shard, but not a
-//! chain that needs a credit which its own caller holds: shard 0 asking 1 while handling a request
-//! from 1 is fine as long as 1 answers that without asking 0 again.
+//! Because credits limit in-flight requests, a handler may await another shard, but not through a chain that needs a
+//! credit held by its own caller. For example, shard 0 may call shard 1 while handling a request from shard 1, as long
+//! as shard 1 replies without calling shard 0 again.
 
 mod cache_line;
 mod credits;

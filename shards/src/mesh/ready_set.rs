@@ -1,14 +1,13 @@
-//! Wake flags that cross shards: which of my sources have something new, and is it enough?
+//! Cross-shard readiness flags: which sources have new data, and how many bytes in total.
 //!
-//! A parked fetch makes a [`ReadySet`] with a slot for each partition and hands each partition's
-//! owner a [`Marker`]. Marks coalesce: any number of them before the next [`ReadySet::take`] is
-//! one bit and one sum. The waiter is woken only when the sum reaches what it needs.
+//! A delayed fetch creates a [`ReadySet`] with one slot per partition and gives each partition's owner a [`Marker`].
+//! Marks coalesce: any number of them before the next [`ReadySet::take`] become one bit and one byte total. The waiter
+//! is woken only when the total reaches its threshold.
 //!
-//! No mark is lost: a marker sets the bit first and adds the bytes second, and `take` notes the sum
-//! first and clears the bits second. So the bytes that `reset_total` forgets belong to bits that
-//! `take` has visited, and the others stay in the sum.
+//! No mark is lost. A marker sets its bit before adding its bytes, and `take` reads the total before clearing the bits.
+//! So `reset_total` subtracts only bytes whose bits `take` has visited, and the others stay in the total.
 //!
-//! Bounded: a set is `slots / 8` bytes and a few words, however often it is marked.
+//! A set uses `slots / 8` bytes plus a few words, however often it is marked.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -20,31 +19,31 @@ use super::sync::{Arc, AtomicBool, AtomicU64, Ordering, fence};
 use super::wake_cell::WakeCell;
 
 struct Shared {
-    /// Bytes marked and not yet forgotten.
+    /// Bytes marked and not yet subtracted by `reset_total`.
     total: AtomicU64,
     /// The waiter is woken when `total` reaches this.
     needed: AtomicU64,
-    /// The waiter is woken whatever `total` is.
+    /// Wakes the waiter regardless of `total`.
     urgent: AtomicBool,
-    /// The set was dropped: marking it is in vain.
+    /// Whether the set has been dropped, so that marking it has no effect.
     dead: AtomicBool,
     waiter: WakeCell,
-    /// One bit a slot.
+    /// A bit set with one bit per slot.
     words: Box<[AtomicU64]>,
 }
 
-/// The waiter's side. Stays on the shard that made it.
+/// The waiter's side of a set of readiness flags. Stays on the shard that created it.
 pub struct ReadySet {
     shared: Arc<Shared>,
     slots: usize,
-    /// Of `total`: what the last `take` has accounted for.
+    /// The part of `total` that the last `take` accounted for.
     taken: Cell<u64>,
     waiting: Cell<bool>,
-    /// Not `Send`: the waker in the cell is dropped where it was made.
+    /// Makes the type `!Send`, so that the waker in the cell is dropped on its own thread.
     _shard: PhantomData<*const ()>,
 }
 
-/// The marking side of one slot, for any shard. Outlives the set harmlessly.
+/// A handle that marks one slot from any shard. May safely outlive the set.
 #[derive(Clone)]
 pub struct Marker {
     shared: Arc<Shared>,
@@ -52,7 +51,7 @@ pub struct Marker {
 }
 
 impl ReadySet {
-    /// A set of `slots` slots, none marked, that wakes at the first byte.
+    /// Creates a set of `slots` unmarked slots, with a wakeup threshold of one byte.
     pub fn new(slots: usize) -> ReadySet {
         let words = (0..slots.div_ceil(64)).map(|_| AtomicU64::new(0)).collect();
         let shared = Arc::new(Shared {
@@ -72,7 +71,7 @@ impl ReadySet {
         }
     }
 
-    /// What the owner of the slot's source marks with. Panics if there is no such slot.
+    /// Returns the marker for `slot`. Panics if there is no such slot.
     pub fn marker(&self, slot: usize) -> Marker {
         assert!(slot < self.slots, "slot {slot} of {}", self.slots);
         Marker {
@@ -81,10 +80,10 @@ impl ReadySet {
         }
     }
 
-    /// Clears the marks and visits the slots that had one, in rising order.
-    /// A slot marked meanwhile is visited now or next time.
+    /// Clears the marks and visits each marked slot in ascending order. A slot that is marked concurrently is visited
+    /// by this call or the next.
     pub fn take(&self, mut visit: impl FnMut(usize)) {
-        // Exchanged and not stored, to acquire the bit that was set before the flag was.
+        // Swap instead of storing, to acquire the bit that was set before the flag.
         self.shared.urgent.swap(false, Ordering::AcqRel);
         self.taken.set(self.shared.total.load(Ordering::Acquire));
         for (index, word) in self.shared.words.iter().enumerate() {
@@ -99,27 +98,27 @@ impl ReadySet {
         }
     }
 
-    /// Forgets the bytes of the marks taken so far; those of later marks stay in the sum.
+    /// Subtracts the bytes of the marks taken so far from the total. Bytes of later marks remain.
     pub fn reset_total(&self) {
         self.shared
             .total
             .fetch_sub(self.taken.take(), Ordering::AcqRel);
     }
 
-    /// The bytes marked and not yet forgotten.
+    /// Returns the bytes marked and not yet subtracted.
     pub fn total(&self) -> u64 {
         self.shared.total.load(Ordering::Acquire)
     }
 
-    /// How many bytes must be marked to end [`wait`](Self::wait). Zero ends it at once.
+    /// Sets the byte total at which [`wait`](Self::wait) completes. With zero it completes immediately.
     pub fn set_needed(&self, bytes: u64) {
-        // `announce` has a fence between this and the look at the sum.
+        // `announce` issues a fence between this store and the load of the total.
         self.shared.needed.store(bytes, Ordering::Relaxed);
     }
 
-    /// Ends when the sum reaches what is needed, or a mark was urgent. Takes nothing: until
-    /// [`take`](Self::take) and [`reset_total`](Self::reset_total), it ends at once again.
-    /// Panics if two wait at once.
+    /// Waits until the total reaches the threshold or an urgent mark arrives. Consumes nothing: it keeps completing
+    /// immediately until [`take`](Self::take) and [`reset_total`](Self::reset_total) are called. Panics on concurrent
+    /// waits.
     pub fn wait(&self) -> impl Future<Output = ()> {
         assert!(!self.waiting.replace(true), "a ready set has one waiter");
         Wait { set: self }
@@ -135,7 +134,7 @@ impl ReadySet {
 impl Drop for ReadySet {
     fn drop(&mut self) {
         self.shared.dead.store(true, Ordering::Relaxed);
-        // SAFETY: the set is the sleeper, is not `Send`, and there is one for a cell.
+        // SAFETY: the set is `!Send` and is the cell's only sleeper.
         drop(unsafe { self.shared.waiter.retire() });
     }
 }
@@ -149,12 +148,12 @@ impl Future for Wait<'_> {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let waiter = &self.set.shared.waiter;
-        // SAFETY: the set is the sleeper, is not `Send`, and there is one for a cell.
+        // SAFETY: the set is `!Send` and is the cell's only sleeper.
         unsafe { waiter.rise() };
         if self.set.is_ready() {
             return Poll::Ready(());
         }
-        // SAFETY: as above.
+        // SAFETY: the set is `!Send` and is the cell's only sleeper.
         unsafe { waiter.announce(cx.waker()) };
         if self.set.is_ready() {
             Poll::Ready(())
@@ -167,14 +166,14 @@ impl Future for Wait<'_> {
 impl Drop for Wait<'_> {
     fn drop(&mut self) {
         self.set.waiting.set(false);
-        // SAFETY: the set is the sleeper, is not `Send`, and there is one for a cell.
+        // SAFETY: the set is `!Send` and is the cell's only sleeper.
         unsafe { self.set.shared.waiter.rise() };
     }
 }
 
 impl Marker {
-    /// Marks the slot and adds `bytes`; wakes the waiter if it sleeps and now has enough.
-    /// True if this call woke it. Call it after what the waiter will look at is in place.
+    /// Marks the slot, adds `bytes`, and wakes a sleeping waiter if the threshold is reached. Returns true if this call
+    /// woke it. Call this after publishing the data that the waiter will read.
     pub fn mark(&self, bytes: u64) -> bool {
         self.set_bit();
         let total = self
@@ -186,21 +185,21 @@ impl Marker {
         total >= self.shared.needed.load(Ordering::Relaxed) && self.shared.waiter.ring_after_fence()
     }
 
-    /// Marks the slot and wakes the waiter whatever it needs: for an error, or a source gone.
+    /// Marks the slot and wakes the waiter regardless of the threshold. Used for errors and removed sources.
     pub fn mark_urgent(&self) -> bool {
         self.set_bit();
-        // Exchanged as in `take`: one of the two is first, and the other one knows it.
+        // Swap, as in `take`, so that whichever runs second synchronizes with the first.
         self.shared.urgent.swap(true, Ordering::AcqRel);
         self.shared.waiter.ring()
     }
 
-    /// The set was dropped; forget this marker.
+    /// Returns whether the set has been dropped, in which case the marker can be discarded.
     pub fn is_dead(&self) -> bool {
         self.shared.dead.load(Ordering::Relaxed)
     }
 
     fn set_bit(&self) {
-        // Always an exchange, also if the bit is set already: it publishes what was written before.
+        // Always use a read-modify-write, even if the bit is already set, because it publishes earlier writes.
         self.shared.words[self.slot / 64].fetch_or(1 << (self.slot % 64), Ordering::AcqRel);
     }
 }

@@ -1,9 +1,8 @@
-//! Replies that are awaited on this shard: one table for all peers, single-threaded.
+//! The single-threaded table of replies that this shard awaits from all peers.
 //!
-//! An entry lives from the send until both have happened: the reply arrived (or never will), and
-//! whoever awaited it took it or went away. Entries are reused, so a request allocates nothing
-//! here in the long run. The table is as large as the most that was ever awaited at once: the
-//! credits bound what is under way, the callers what has arrived and lies unread.
+//! An entry lives from the send until the reply has arrived (or failed) and its receiver has taken it or been dropped.
+//! Entries are reused, so requests do not allocate here in the steady state. The table grows to the peak number of
+//! outstanding replies. Credits limit those in flight, and callers limit those that have arrived but are unread.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -14,31 +13,31 @@ use std::task::{Context, Poll, Waker};
 
 use crate::ShardId;
 
-/// The peer's end of the mesh is gone, or its handler panicked: this request gets no reply.
-/// Whether it was handled is unknown.
+/// The error for a request that gets no reply, because the peer has left the mesh or its handler panicked. The request
+/// may or may not have been handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the shard asked is gone from the mesh")]
+#[error("no reply from the target shard: it has shut down or its handler panicked")]
 pub struct MeshClosed;
 
-/// The index of an entry: what a request carries and its reply brings back.
+/// The index of a reply table entry. It is sent with the request and returned with the reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ReplySlot(u32);
 
 enum Entry<A> {
-    /// The next free one.
+    /// A free entry, with the next one in the free list.
     Free(Option<ReplySlot>),
     Awaited {
         from: ShardId,
         waker: Option<Waker>,
     },
-    /// Nobody awaits it any more, but it is still to arrive.
+    /// The receiver was dropped, but the reply has not arrived yet.
     Forgotten {
         from: ShardId,
     },
     Arrived(Result<A, MeshClosed>),
 }
 
-/// See the module.
+/// A shard's table of pending replies.
 pub(super) struct Replies<A> {
     table: RefCell<Table<A>>,
 }
@@ -63,7 +62,7 @@ impl<A> Table<A> {
             return slot;
         }
         let slot =
-            ReplySlot(u32::try_from(self.entries.len()).expect("memory ends before indices do"));
+            ReplySlot(u32::try_from(self.entries.len()).expect("the entry count fits in u32"));
         self.entries.push(entry);
         slot
     }
@@ -84,7 +83,7 @@ impl<A> Replies<A> {
         })
     }
 
-    /// An entry for a reply that `from` owes, and its awaiting half.
+    /// Creates an entry for a reply from `from`. Returns its slot and the future that awaits it.
     pub(super) fn expect(self: &Rc<Self>, from: ShardId) -> (ReplySlot, PendingReply<A>) {
         let slot = self
             .table
@@ -99,7 +98,7 @@ impl<A> Replies<A> {
         )
     }
 
-    /// A reply that is known already not to come.
+    /// Returns a reply that has already failed with [`MeshClosed`].
     pub(super) fn closed(self: &Rc<Self>) -> PendingReply<A> {
         let slot = self
             .table
@@ -111,18 +110,18 @@ impl<A> Replies<A> {
         }
     }
 
-    /// The reply from `from` arrived, or will not. Panics if it owes none there: replies come from
-    /// our own code, once for each request.
+    /// Delivers a reply or an error from `from`. Panics if the slot expects none from that shard, because each request
+    /// gets exactly one reply.
     pub(super) fn arrive(&self, from: ShardId, slot: ReplySlot, reply: Result<A, MeshClosed>) {
         let mut table = self.table.borrow_mut();
         let owes = match table.at(slot) {
             Entry::Awaited { from, .. } | Entry::Forgotten { from } => Some(*from),
             Entry::Free(_) | Entry::Arrived(_) => None,
         };
-        assert_eq!(owes, Some(from), "a reply to no request");
+        assert_eq!(owes, Some(from), "reply without a matching request");
         if matches!(table.at(slot), Entry::Forgotten { .. }) {
             table.remove(slot);
-            // The reply's destructor runs last, with nothing borrowed: it may send, too.
+            // Drop the reply last, with nothing borrowed, because its destructor may send.
             drop(table);
             drop(reply);
             return;
@@ -137,7 +136,7 @@ impl<A> Replies<A> {
         }
     }
 
-    /// Everything that `from` owes will not come.
+    /// Fails all replies pending from `from`.
     pub(super) fn fail_all(&self, from: ShardId) {
         let mut index = 0;
         loop {
@@ -167,11 +166,11 @@ impl<A> Replies<A> {
     }
 }
 
-/// A reply under way. Dropping it forgets the reply, not the request: that is handled all the same.
-#[must_use = "await it for the reply; drop it on purpose to go without"]
+/// The future for a reply. Dropping it discards the reply, but the request is still handled.
+#[must_use = "await the reply, or drop it explicitly to discard it"]
 pub struct PendingReply<A> {
     replies: Rc<Replies<A>>,
-    /// None once it was taken.
+    /// `None` once the reply has been taken.
     slot: Option<ReplySlot>,
 }
 
@@ -181,7 +180,7 @@ impl<A> Future for PendingReply<A> {
     type Output = Result<A, MeshClosed>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let slot = self.slot.expect("not polled after its end");
+        let slot = self.slot.expect("polled after completion");
         let mut table = self.replies.table.borrow_mut();
         if let Entry::Awaited { waker, .. } = table.at(slot) {
             match waker {
@@ -208,7 +207,7 @@ impl<A> Drop for PendingReply<A> {
         } else {
             table.remove(slot)
         };
-        // A reply's or a waker's destructor runs last, with nothing borrowed.
+        // Drop the reply or waker last, with nothing borrowed.
         drop(table);
         drop(before);
     }

@@ -1,13 +1,13 @@
-//! A bounded ring from one shard to one other.
+//! A bounded single-producer, single-consumer ring from one shard to another.
 //!
 //! Invariants:
 //! - One thread pushes and one pops. The two halves are neither `Clone` nor `Sync`.
-//! - `head <= tail <= head + capacity`, counted in items since the start (both wrap).
-//! - Slots in `head..tail` hold an item and belong to the consumer; the others hold nothing and
-//!   belong to the producer. A half gives a slot away by storing its own counter, with `Release`.
+//! - `head <= tail <= head + capacity`, counted in items since creation (both wrap).
+//! - Slots in `head..tail` hold an item and belong to the consumer. The others are empty and belong to the producer.
+//!   Each half hands over a slot by storing its own counter with `Release`.
 //!
-//! When the ring is full, `push` gives the item back. The mesh never lets it come to that: every
-//! message in a ring is covered by a credit, and there are as many credits as slots.
+//! If the ring is full, `push` returns the item. That never happens in the mesh: every message is covered by a credit,
+//! and there is a slot for each.
 
 use std::cell::Cell;
 use std::mem::MaybeUninit;
@@ -15,47 +15,47 @@ use std::mem::MaybeUninit;
 use super::cache_line::CacheLine;
 use super::sync::{Arc, AtomicUsize, Ordering, UnsafeCell};
 
-/// In `Ring::tail` beside the count of items: nothing will be pushed any more.
+/// The flag in `Ring::tail` that means the producer has closed the ring.
 const CLOSED: usize = 1;
 
 struct Ring<T> {
-    /// Items pushed since the start times two, plus `CLOSED`. Written by the producer.
+    /// Twice the number of items pushed, plus the `CLOSED` flag. Written by the producer.
     tail: CacheLine<AtomicUsize>,
-    /// Items popped since the start. Written by the consumer.
+    /// Number of items popped. Written by the consumer.
     head: CacheLine<AtomicUsize>,
-    /// A power of two of them.
+    /// The slots. Their number is a power of two.
     slots: Box<[UnsafeCell<MaybeUninit<T>>]>,
 }
 
-// SAFETY: an item is moved in by one thread and out by one other, so that `T: Send` is enough;
-// which thread may touch a slot is settled by `head` and `tail` as said above.
+// SAFETY: each item is moved in by one thread and out by another, so `T: Send` is enough. `head` and `tail` give each
+// slot to exactly one thread at a time.
 unsafe impl<T: Send> Sync for Ring<T> {}
 
-/// The half that pushes.
+/// The pushing half of a ring.
 pub(super) struct Producer<T> {
     ring: Arc<Ring<T>>,
-    /// Items pushed since the start: what `Ring::tail` says, without reading it.
+    /// Number of items pushed: a local copy of the count in `Ring::tail`.
     tail: Cell<usize>,
-    /// `Ring::head` when it was last looked at: it has only risen since.
+    /// The last observed `Ring::head`. The actual value can only be higher.
     head_seen: Cell<usize>,
     closed: Cell<bool>,
 }
 
-/// The half that pops.
+/// The popping half of a ring.
 pub(super) struct Consumer<T> {
     ring: Arc<Ring<T>>,
-    /// Items popped since the start: what `Ring::head` says, without reading it.
+    /// Number of items popped: a local copy of `Ring::head`.
     head: Cell<usize>,
-    /// `Ring::tail` when it was last looked at, without the mark: it has only risen since.
+    /// The last observed count in `Ring::tail`. The actual value can only be higher.
     tail_seen: Cell<usize>,
     closed_seen: Cell<bool>,
 }
 
-/// A ring that holds at least `capacity` items: the next power of two.
+/// Creates a ring for `capacity` items, rounded up to a power of two.
 ///
-/// Memory is touched only as it is used: an idle ring costs address space alone.
+/// Memory is touched only when used, so an idle ring costs only address space.
 pub(super) fn ring<T>(capacity: usize) -> (Producer<T>, Consumer<T>) {
-    assert!(capacity > 0, "a ring of no slots carries nothing");
+    assert!(capacity > 0, "ring capacity must be at least 1");
     let slots = (0..capacity.next_power_of_two())
         .map(|_| UnsafeCell::new(MaybeUninit::uninit()))
         .collect();
@@ -79,7 +79,7 @@ pub(super) fn ring<T>(capacity: usize) -> (Producer<T>, Consumer<T>) {
     (producer, consumer)
 }
 
-/// The largest count of items that fits beside the mark in `Ring::tail`; counts wrap there.
+/// The largest count that fits beside the flag in `Ring::tail`. Counts wrap at this value.
 const COUNT_MASK: usize = usize::MAX >> 1;
 
 impl<T> Ring<T> {
@@ -89,7 +89,7 @@ impl<T> Ring<T> {
 }
 
 impl<T> Producer<T> {
-    /// Gives `item` back when the ring is full or closed. Does not wake the consumer.
+    /// Pushes `item`, or returns it if the ring is full or closed. Does not wake the consumer.
     pub(super) fn push(&self, item: T) -> Result<(), T> {
         let tail = self.tail.get();
         if self.closed.get() || self.is_full(tail) {
@@ -110,12 +110,12 @@ impl<T> Producer<T> {
         if !holds(self.head_seen.get()) {
             return false;
         }
-        // `Acquire`: the consumer is done with the slots below before we write them again.
+        // `Acquire`: the consumer's reads of the freed slots happen before we overwrite them.
         self.head_seen.set(self.ring.head.load(Ordering::Acquire));
         holds(self.head_seen.get())
     }
 
-    /// Tells the consumer that nothing follows what is already in the ring. Does not wake it.
+    /// Closes the ring after the items already pushed. Does not wake the consumer.
     pub(super) fn close(&self) {
         if !self.closed.replace(true) {
             self.ring
@@ -132,26 +132,27 @@ impl<T> Drop for Producer<T> {
 }
 
 impl<T> Consumer<T> {
-    /// The oldest item, or `None` if the ring is empty.
+    /// Pops the oldest item, or returns `None` if the ring is empty.
     pub(super) fn pop(&self) -> Option<T> {
         if self.is_empty() {
             return None;
         }
         let head = self.head.get();
-        // SAFETY: `head` is inside of `head..tail`, so the slot is ours and holds an item, which
-        // is moved out once: `head` rises before anybody looks again.
+        // SAFETY: `head` is within `head..tail`, so the slot is ours and holds an item. The item is moved out only
+        // once, because `head` advances before the next access.
         let item = self.ring.slot(head).with(|slot| unsafe { slot.read() });
         let head = head.wrapping_add(1) & COUNT_MASK;
         self.head.set(head);
         self.ring.head.store(head, Ordering::Release);
-        // SAFETY: see above: the slot held an item.
+        // SAFETY: the slot was within `head..tail`, so it held an item.
         Some(unsafe { item.assume_init() })
     }
 
-    /// Looks at the producer's counter only when all that was seen of it has been popped.
+    /// Returns whether the ring is empty. Reloads the producer's counter only after all previously seen items have been
+    /// popped.
     pub(super) fn is_empty(&self) -> bool {
         if self.head.get() == self.tail_seen.get() {
-            // `Acquire`: what was written to the slots below is visible.
+            // `Acquire`: makes the producer's writes to the slots visible.
             let tail = self.ring.tail.load(Ordering::Acquire);
             self.tail_seen.set(tail >> 1);
             self.closed_seen.set(tail & CLOSED != 0);
@@ -159,7 +160,7 @@ impl<T> Consumer<T> {
         self.head.get() == self.tail_seen.get()
     }
 
-    /// Everything has been popped and nothing will follow.
+    /// Returns whether the ring is closed and empty.
     pub(super) fn is_finished(&self) -> bool {
         self.is_empty() && self.closed_seen.get()
     }
@@ -167,11 +168,11 @@ impl<T> Consumer<T> {
 
 impl<T> Drop for Ring<T> {
     fn drop(&mut self) {
-        // `Acquire` for form's sake: both halves are gone, and the last `Arc` has seen it all.
+        // `Acquire` is not strictly needed: both halves are gone, and dropping the last `Arc` has synchronized.
         let tail = self.tail.load(Ordering::Acquire) >> 1;
         let mut head = self.head.load(Ordering::Acquire);
         while head != tail {
-            // SAFETY: nobody else has the ring, and each slot is read once.
+            // SAFETY: we have exclusive access to the ring, and each slot is read once.
             let item = self.slot(head).with(|slot| unsafe { slot.read() });
             // SAFETY: slots in `head..tail` hold an item.
             drop(unsafe { item.assume_init() });

@@ -1,13 +1,12 @@
-//! The primitives under the lock-free parts of the mesh.
+//! The synchronization primitives used by the lock-free parts of the mesh.
 //!
-//! `ring`, `wake_cell` and `ready_set` name nothing from `std::sync` or `std::cell` but through
-//! this module. The package `tailwater-loom` includes the same files beside a `sync` of its own,
-//! which puts loom's primitives in their place.
+//! ring.rs, wake_cell.rs and ready_set.rs take their atomics, `Arc` and `UnsafeCell` only from this module. The
+//! `tailwater-loom` package includes the same files with its own `sync` module, which substitutes loom's primitives.
 
 pub(super) use std::sync::Arc;
 pub(super) use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
 
-/// `std::cell::UnsafeCell` with the accessors of loom's, which lets loom see each access.
+/// `std::cell::UnsafeCell` with loom's accessor API, which lets loom track each access.
 pub(super) struct UnsafeCell<T>(std::cell::UnsafeCell<T>);
 
 impl<T> UnsafeCell<T> {
@@ -15,19 +14,18 @@ impl<T> UnsafeCell<T> {
         UnsafeCell(std::cell::UnsafeCell::new(value))
     }
 
-    /// For reading: any number of threads may be inside at once.
+    /// Accesses the value for reading. Any number of threads may do so concurrently.
     pub(super) fn with<R>(&self, access: impl FnOnce(*const T) -> R) -> R {
         access(self.0.get())
     }
 
-    /// For writing: one thread alone may be inside.
+    /// Accesses the value for writing. The access must be exclusive.
     pub(super) fn with_mut<R>(&self, access: impl FnOnce(*mut T) -> R) -> R {
         access(self.0.get())
     }
 }
 
-/// Lets another thread go on: called only where that thread is about to finish a few
-/// instructions, or one wake.
+/// Yields the CPU. Used only to wait for another thread that has a few instructions or one wakeup left to finish.
 pub(super) fn relax() {
     std::thread::yield_now();
 }

@@ -1,4 +1,4 @@
-//! The promises of the mesh, under the simulator.
+//! Tests of the mesh's guarantees, run in the simulator.
 
 use std::cell::{Cell, RefCell};
 use std::future::{Future, pending, poll_fn};
@@ -18,7 +18,7 @@ const ONE: ShardId = ShardId(1);
 
 type Plain = Mesh<u32, u32>;
 
-/// Runs `main` on each shard with its handle of a mesh. All stay in it until shard 0's has ended.
+/// Runs `main` on each shard with its mesh handle. All shards stay in the mesh until shard 0's `main` returns.
 fn run<F>(shards: u16, capacity: usize, main: impl Fn(Plain) -> F + 'static)
 where
     F: Future<Output = ()> + 'static,
@@ -33,7 +33,7 @@ where
     });
 }
 
-/// As [`run`]; what `main` returns is kept until shard 0's has ended.
+/// Like [`run`], with unattached endpoints. Each result of `main` is kept alive until shard 0's `main` returns.
 fn run_with_ends<F: Future + 'static>(
     shards: u16,
     capacity: usize,
@@ -68,7 +68,7 @@ fn boot<F: Future + 'static>(
     })
 }
 
-/// Answers with 100 more, at once.
+/// Installs a handler that immediately replies with the request plus 100.
 fn serve_sums(mesh: &Plain) {
     mesh.serve_answers(|_, q| Answer::Now(q + 100));
 }
@@ -78,7 +78,7 @@ async fn poll_once<F: Future + Unpin>(future: &mut F) -> Poll<F::Output> {
     poll_fn(|cx| Poll::Ready(future.poll_unpin(cx))).await
 }
 
-/// Lets everything run that can.
+/// Runs all ready tasks.
 async fn settle() {
     sleep(Duration::from_millis(1)).await;
 }
@@ -110,7 +110,7 @@ fn requests_are_handled_in_the_order_of_their_sends() {
     run(2, 3, |mesh| async move {
         if mesh.shard() == ONE {
             let next = Cell::new(0);
-            // Answers come in another order than requests; that changes nothing.
+            // Replies complete out of order, which must not affect the handling order.
             mesh.serve(move |_, q| {
                 assert_eq!(q, next.replace(q + 1));
                 async move {
@@ -121,7 +121,7 @@ fn requests_are_handled_in_the_order_of_their_sends() {
             });
             return;
         }
-        // The simulator runs the tasks in an order of its own.
+        // The simulator picks the task order, so number the requests as they are sent.
         let sent = Rc::new(Cell::new(0));
         let tasks = (0..100).map(|_| {
             let (mesh, sent) = (mesh.clone(), Rc::clone(&sent));
@@ -189,7 +189,7 @@ fn a_request_to_the_shard_itself_is_handled_before_the_send_returns() {
             };
             later.boxed_local()
         });
-        // More than there are credits: it takes none.
+        // Send more requests than there are credits, because local requests need none.
         let pending: Vec<_> = (0..5).map(|q| mesh.try_send(ZERO, q)).collect();
         assert_eq!(handled.get(), 5);
         for (q, reply) in (0..).zip(pending) {
@@ -229,7 +229,7 @@ fn a_forgotten_reply_gives_its_credit_back() {
             drop(mesh.send(ONE, q).await);
         }
         assert_eq!(mesh.call(ONE, 50).await, Ok(150));
-        // So does one that arrived and was never looked at.
+        // A reply that arrived but was never read also releases its credit.
         let unread = mesh.send(ONE, 51).await;
         settle().await;
         assert_eq!(mesh.call(ONE, 52).await, Ok(152));
@@ -253,8 +253,8 @@ fn without_a_credit_try_send_gives_back_and_send_waits_its_turn() {
         assert!(poll_once(&mut given_up).await.is_pending());
         assert!(poll_once(&mut fourth).await.is_pending());
         assert_eq!(first.await, Ok(101));
-        // The credit is there, but others wait for it.
-        assert_eq!(mesh.try_send(ONE, 5).expect_err("not their turn"), 5);
+        // The credit is free, but other senders are waiting for it.
+        assert_eq!(mesh.try_send(ONE, 5).expect_err("earlier senders are waiting"), 5);
         assert!(poll_once(&mut fourth).await.is_pending());
         drop(given_up);
         assert_eq!(second.await.await, Ok(102));
@@ -280,7 +280,7 @@ fn a_sender_that_gives_up_its_turn_wakes_the_next() {
         assert_eq!(first.await, Ok(101));
         assert!(
             poll_once(&mut third).await.is_pending(),
-            "the second has the turn and does not use it"
+            "the second sender is first in the queue and blocks the third"
         );
         drop(second);
         assert_eq!(third.await, Ok(Ok(103)));
@@ -332,9 +332,9 @@ fn who_awaits_a_shard_that_leaves_is_told() {
         assert_eq!(reply, Err(MeshClosed));
         assert_eq!(refused.await, Err(MeshClosed));
         assert_eq!(mesh.call(ONE, 3).await, Err(MeshClosed));
-        let tried = mesh.try_send(ONE, 4).expect("taken, to say so");
+        let tried = mesh.try_send(ONE, 4).expect("accepted, with an error as the reply");
         assert_eq!(tried.await, Err(MeshClosed));
-        // The others go on.
+        // The remaining shards still work.
         let other = if mesh.shard() == ZERO {
             ShardId(2)
         } else {
@@ -408,7 +408,7 @@ fn a_killed_process_drops_what_was_under_way() {
         }
     });
     sim.run_until_idle();
-    assert!(Rc::strong_count(&alive) >= 8, "handlers are at work");
+    assert!(Rc::strong_count(&alive) >= 8, "handlers are running");
     sim.kill(process);
     drop(sim);
     assert_eq!(Rc::strong_count(&alive), 1);
@@ -430,7 +430,7 @@ fn a_burst_is_one_wake_and_leaves_the_shards_other_tasks_their_turn() {
                 turns += u32::from(handled.get() > 0);
                 yield_now().await;
             }
-            assert!(turns >= 3, "{turns} turns while the burst was handled");
+            assert!(turns >= 3, "this task ran only {turns} times during the burst");
             return;
         }
         settle().await;

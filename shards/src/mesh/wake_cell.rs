@@ -1,37 +1,34 @@
-//! Where a shard says that it sleeps, and where others wake it, once.
+//! The sleep and wake protocol between one task and other threads.
 //!
-//! One **sleeper** (a task, always on one thread) and any number of **ringers** (any thread).
-//! A ringer first makes public what it has to say (a message in a ring, a bit in a set), then
-//! calls [`WakeCell::ring`]: it costs one fence and one load while the sleeper is awake.
-//! The sleeper looks for work, finds none, calls [`WakeCell::announce`], **looks once more**, and
-//! only then returns `Poll::Pending`.
+//! There is one **sleeper** (a task that stays on one thread) and any number of **notifiers** (on any thread). A
+//! notifier publishes its work (a message in a ring, a bit in a set) and then calls [`WakeCell::notify`], which costs
+//! one fence and one load while the sleeper is awake. A sleeper that finds no work calls [`WakeCell::announce`],
+//! **checks for work again**, and only then returns `Poll::Pending`.
 //!
-//! Why no wake is lost: between the ringer's publishing and its look at the state stands a
-//! `SeqCst` fence, and one stands between the sleeper's announcement and its second look. One of
-//! the two fences is first. If it is the ringer's, the sleeper's second look finds the work; if it
-//! is the sleeper's, the ringer finds the announcement (or that another ringer has, and is about
-//! to wake the sleeper, which then looks anew).
+//! No wakeup is lost. The notifier has a `SeqCst` fence between publishing and loading the state, and the sleeper has
+//! one between storing the state and its second check. If the notifier's fence comes first, the second check finds the
+//! work. Otherwise the notifier sees that the sleeper is asleep, or that another notifier is already waking it.
 //!
-//! The waker stays in the cell and is woken by reference: an unchanged one is not cloned again at
-//! each sleep, and it is dropped on the sleeper's own thread.
+//! The waker stays in the cell and is woken by reference. So an unchanged waker is not cloned on each sleep, and it is
+//! dropped on the sleeper's own thread.
 
 use std::task::Waker;
 
 use super::sync::{AtomicUsize, Ordering, UnsafeCell, fence, relax};
 
-/// The sleeper runs, or will run without us. The waker's slot is the sleeper's.
+/// The sleeper is running or already scheduled. It has exclusive access to the waker slot.
 const AWAKE: usize = 0;
-/// The sleeper waits to be woken. Nobody writes to the slot.
+/// The sleeper is waiting to be woken. No thread writes to the waker slot.
 const ASLEEP: usize = 1;
-/// One ringer is waking the sleeper, and reads the slot.
+/// One notifier is waking the sleeper and is reading the waker slot.
 const WAKING: usize = 2;
-/// See the module.
+/// A lock-free cell through which any thread can wake one sleeping task.
 pub(crate) struct WakeCell {
     state: AtomicUsize,
     waker: UnsafeCell<Option<Waker>>,
 }
 
-// SAFETY: who may touch `waker`, and how, is settled by `state`; `Waker` is `Send + Sync`.
+// SAFETY: `state` controls all access to `waker`, and `Waker` is `Send + Sync`.
 unsafe impl Sync for WakeCell {}
 
 impl WakeCell {
@@ -42,15 +39,15 @@ impl WakeCell {
         }
     }
 
-    /// Wakes the sleeper if it sleeps. True if it was this call that did.
+    /// Wakes the sleeper if it is asleep. Returns true if this call woke it.
     pub(crate) fn ring(&self) -> bool {
         fence(Ordering::SeqCst);
         self.ring_after_fence()
     }
 
-    /// [`ring`](Self::ring) for a caller that has had a `SeqCst` fence since it published.
+    /// Like [`notify`](Self::notify), for a caller that has issued a `SeqCst` fence since publishing its work.
     pub(crate) fn ring_after_fence(&self) -> bool {
-        // A look before the exchange: the cell's line stays shared while the sleeper is awake.
+        // Load before the compare-exchange, so that the cache line stays shared while the sleeper is awake.
         if self.state.load(Ordering::Relaxed) != ASLEEP
             || self
                 .state
@@ -60,8 +57,8 @@ impl WakeCell {
             return false;
         }
         self.waker.with(|waker| {
-            // SAFETY: while `WAKING`, nobody writes to the slot; its writer's `Release` of `ASLEEP`
-            // was acquired by the exchange above.
+            // SAFETY: no thread writes to the slot in state `WAKING`. The compare-exchange above acquired the writer's
+            // `Release` store of `ASLEEP`.
             let waker = unsafe { &*waker };
             if let Some(waker) = waker {
                 waker.wake_by_ref();
@@ -71,60 +68,60 @@ impl WakeCell {
         true
     }
 
-    /// Makes sure that `waker` is woken by whoever publishes from now on. The caller looks for
-    /// work once more after this, and sleeps if there is none.
+    /// Registers `waker` to be woken by any later notification. The caller must then check for work again before
+    /// sleeping.
     ///
     /// # Safety
-    /// Only the one sleeper calls this, from one thread at a time.
+    /// Only the single sleeper may call this, from one thread at a time.
     pub(crate) unsafe fn announce(&self, waker: &Waker) {
-        // SAFETY: passed on to our caller.
+        // SAFETY: the caller guarantees that it is the only sleeper.
         unsafe { self.rise() };
         if self.state.load(Ordering::Acquire) != AWAKE {
-            // A ringer is at work, and may have woken us already: that we run may be its doing. Its
-            // last instruction is missing, unless the kernel has put it to sleep just there.
+            // A notifier is still in `WAKING`, and may be the reason that this task is running. It has one instruction
+            // left, unless it was preempted there.
             relax();
             if self.state.load(Ordering::Acquire) != AWAKE {
-                // Not worth blocking the shard's other tasks for: try again after them.
+                // Do not block the shard's other tasks. Retry after they have run.
                 waker.wake_by_ref();
                 return;
             }
         }
-        // SAFETY: while `AWAKE`, the slot is the sleeper's, which is our caller.
+        // SAFETY: in state `AWAKE`, the sleeper (our caller) has exclusive access to the slot.
         self.waker
             .with_mut(|slot| store(unsafe { &mut *slot }, waker));
-        // A plain store: from `AWAKE` nobody else moves the state.
+        // A plain store is enough, because only the sleeper leaves the `AWAKE` state.
         self.state.store(ASLEEP, Ordering::Release);
         fence(Ordering::SeqCst);
     }
 
-    /// Takes an announcement back: the sleeper runs, for whatever reason, and will look for work.
+    /// Marks the sleeper as awake. It must then check for work.
     ///
     /// # Safety
-    /// Only the one sleeper calls this, from one thread at a time.
+    /// Only the single sleeper may call this, from one thread at a time.
     pub(crate) unsafe fn rise(&self) {
         if self.state.load(Ordering::Relaxed) == ASLEEP {
-            // If a ringer was faster, it wakes us once for nothing.
+            // A concurrent notifier may cause one spurious wakeup.
             let _ =
                 self.state
                     .compare_exchange(ASLEEP, AWAKE, Ordering::Acquire, Ordering::Relaxed);
         }
     }
 
-    /// Gives the last waker back, to be dropped on the sleeper's thread, and sleeps no more. Waits
-    /// for a ringer that is waking it right now, at most for as long as one wake takes.
+    /// Marks the sleeper as awake and returns the stored waker, so that it is dropped on the sleeper's thread. Waits
+    /// for a concurrent notifier to finish its wakeup.
     ///
     /// # Safety
-    /// Only the one sleeper calls this, from one thread at a time.
+    /// Only the single sleeper may call this, from one thread at a time.
     pub(crate) unsafe fn retire(&self) -> Option<Waker> {
         loop {
-            // SAFETY: passed on to our caller.
+            // SAFETY: the caller guarantees that it is the only sleeper.
             unsafe { self.rise() };
             if self.state.load(Ordering::Acquire) == AWAKE {
                 break;
             }
             relax();
         }
-        // SAFETY: while `AWAKE`, the slot is the sleeper's, which is our caller.
+        // SAFETY: in state `AWAKE`, the sleeper (our caller) has exclusive access to the slot.
         self.waker.with_mut(|slot| unsafe { (*slot).take() })
     }
 }

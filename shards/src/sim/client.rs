@@ -1,9 +1,9 @@
-//! Client tasks: what runs in the simulation outside any process.
+//! Client tasks, which run in the simulation outside any process.
 
 use std::cell::RefCell;
 use std::rc::Rc;
 
-/// A task spawned by `Simulation::spawn`. It goes on when this is dropped.
+/// A handle to a task spawned by `Simulation::spawn`. Dropping it does not cancel the task.
 #[derive(Debug)]
 pub struct ClientTask<T> {
     pub(super) name: &'static str,
@@ -11,17 +11,17 @@ pub struct ClientTask<T> {
 }
 
 impl<T> ClientTask<T> {
-    /// Whether it has returned, and its output has not been taken.
+    /// Returns whether the task has finished and its output has not been taken.
     pub fn is_done(&self) -> bool {
         self.output.borrow().is_some()
     }
 
-    /// Its output, once, when it has returned.
+    /// Takes the task's output, if it has finished.
     pub fn take(&self) -> Option<T> {
         self.output.borrow_mut().take()
     }
 
-    /// The name it was given.
+    /// Returns the task's name.
     pub fn name(&self) -> &'static str {
         self.name
     }

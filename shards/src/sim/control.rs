@@ -1,4 +1,4 @@
-//! What a test does with a simulation: run it, end processes, look at it.
+//! The test-facing controls of a simulation: running it, ending processes and inspecting its state.
 
 use std::io;
 use std::path::Path;
@@ -14,10 +14,11 @@ use super::sure::SureDisk;
 use super::world::Ending;
 use crate::time::Instant;
 
-/// How long `run_until` and its kin go on, in virtual time, before they say that it never comes.
+/// The virtual time after which `run_until` and related methods fail the test.
 const RUN_MAX: Duration = Duration::from_secs(3600);
 
-/// The code that runs takes so long, in which nothing else happens. Without it none takes any time.
+/// Simulates CPU work by advancing the clock by `time` while nothing else runs. Otherwise, simulated code takes no
+/// time.
 ///
 /// # Panics
 /// Outside a simulated shard or client task.
@@ -27,28 +28,28 @@ pub fn work_for(time: Duration) {
 }
 
 impl Simulation {
-    /// The seed of all chance.
+    /// Returns the seed that determines all random choices.
     pub fn seed(&self) -> u64 {
         self.shared.seed
     }
 
-    /// The monotonic clock.
+    /// Returns the monotonic clock's time.
     pub fn now(&self) -> Instant {
         Instant::from_nanos(self.shared.world(|world| world.now()))
     }
 
-    /// What the wall clock says, in Unix milliseconds.
+    /// Returns the wall clock's time, in Unix milliseconds.
     pub fn wall_clock_ms(&self) -> i64 {
         self.shared.world(|world| world.wall_clock_ms())
     }
 
-    /// Sets the wall clock ahead, or back if negative. The monotonic clock does not notice.
+    /// Moves the wall clock forward, or back if `by_ms` is negative. The monotonic clock is unaffected.
     pub fn jump_wall_clock(&mut self, by_ms: i64) {
         self.shared.world(|world| world.jump_wall_clock(by_ms));
     }
 
-    /// Runs until nothing is ready and nothing is under way on the disk or the network; timers
-    /// may be left. Gives up after an hour of virtual time, as all of these do.
+    /// Runs until no task is ready and no disk or network operation is in flight. Timers may remain. Like the other
+    /// `run_until` methods, panics after an hour of virtual time.
     pub fn run_until_idle(&mut self) {
         let end = (self.now() + RUN_MAX).as_nanos();
         loop {
@@ -58,7 +59,7 @@ impl Simulation {
                 return;
             }
             if !self.step(end) {
-                self.never("the simulation became idle");
+                self.never("the simulation to become idle");
             }
         }
     }
@@ -70,17 +71,17 @@ impl Simulation {
         self.shared.world(|world| world.advance_to(end));
     }
 
-    /// Runs until `done` says so, asked before each step.
+    /// Runs until `done` returns true. It is called before each step.
     pub fn run_until(&mut self, mut done: impl FnMut() -> bool) {
         let end = (self.now() + RUN_MAX).as_nanos();
         while !done() {
             if self.now().as_nanos() >= end || !self.step(end) {
-                self.never("what the test waits for came true");
+                self.never("the test's condition");
             }
         }
     }
 
-    /// Runs until the task has returned, and gives its output.
+    /// Runs until the task finishes, and returns its output.
     pub fn run_until_done<T>(&mut self, task: &ClientTask<T>) -> T {
         let end = (self.now() + RUN_MAX).as_nanos();
         loop {
@@ -88,18 +89,18 @@ impl Simulation {
                 return output;
             }
             if self.now().as_nanos() >= end || !self.step(end) {
-                self.never(&format!("client task {} returned", task.name()));
+                self.never(&format!("client task {} to return", task.name()));
             }
         }
     }
 
-    /// Runs `future` as a client task to its end.
+    /// Runs `future` to completion as a client task.
     pub fn run<F: Future + 'static>(&mut self, future: F) -> F::Output {
         let task = self.spawn("run", future);
         self.run_until_done(&task)
     }
 
-    /// Runs until the process has ended, and says how.
+    /// Runs until the process exits, and returns the reason.
     pub fn run_until_ended(&mut self, process: Process) -> Ending {
         let end = (self.now() + RUN_MAX).as_nanos();
         loop {
@@ -107,7 +108,7 @@ impl Simulation {
                 return ending;
             }
             if self.now().as_nanos() >= end || !self.step(end) {
-                self.never(&format!("process {} ended", process.id()));
+                self.never(&format!("process {} to exit", process.id()));
             }
         }
     }
@@ -115,12 +116,12 @@ impl Simulation {
     fn never(&self, what: &str) -> ! {
         let alive = self.shared.ready().alive();
         self.fail(&format!(
-            "it never came that {what}. Tasks: {}",
+            "gave up waiting for {what}. Tasks: {}",
             alive.join(", ")
         ))
     }
 
-    /// How the process ended; None while it runs.
+    /// Returns why the process exited, or `None` while it is running.
     pub fn ending(&self, process: Process) -> Option<Ending> {
         self.shared.world(|world| {
             world
@@ -130,22 +131,22 @@ impl Simulation {
         })
     }
 
-    /// Whether the process has not ended.
+    /// Returns whether the process is still running.
     pub fn is_running(&self, process: Process) -> bool {
         self.ending(process).is_none()
     }
 
-    /// kill -9: completed writes stay; those in flight land later, also during the next boot, or
-    /// never, and hold the process's locks until then. Sockets are closed by the kernel.
+    /// Simulates `kill -9`. Completed writes remain. In-flight writes complete later (possibly after a restart) or
+    /// never, and hold the process's file locks until then. Its sockets are closed.
     pub fn kill(&mut self, process: Process) {
         self.end(process.id(), Ending::Killed);
     }
 
-    /// The power fails: all processes end, and what no sync has covered is lost, torn or kept.
-    /// Clients go on, and see their connections reset some seconds later.
+    /// Simulates a power loss. All processes exit, and each unsynced change is lost, torn or kept. Clients keep running
+    /// and see their connections reset a few seconds later.
     pub fn power_cut(&mut self) {
         let processes = self.live_processes();
-        // All of them are dead to the world before any of their futures is dropped.
+        // Mark all processes as dead before dropping any of their futures.
         self.shared.world(|world| {
             for process in &processes {
                 world.process_ends(*process, Ending::PowerCut);
@@ -157,9 +158,8 @@ impl Simulation {
         }
     }
 
-    /// Ends everything at the `nth` operation, counted from 1 and from now, that changes the
-    /// disk or syncs: see [`IoCounts::changes`]. At its submission the submitting task goes no
-    /// further.
+    /// Schedules a crash at the `nth` disk-modifying or sync operation from now, counted from 1; see
+    /// [`IoCounts::changes`]. A crash at submission stops the submitting task immediately.
     pub fn cut_at_io(&mut self, nth: u64, moment: CutMoment, kind: CutKind) {
         assert!(nth > 0, "operations are counted from 1");
         self.shared.world(|world| {
@@ -168,52 +168,52 @@ impl Simulation {
         });
     }
 
-    /// Forgets what [`Self::cut_at_io`] has planned and has not come true.
+    /// Cancels a crash scheduled by [`Self::cut_at_io`] that has not happened yet.
     pub fn cut_no_more(&mut self) {
         self.shared.world(|world| world.ios.plan = None);
     }
 
-    /// Plants faults.
+    /// Returns a handle for injecting disk faults.
     pub fn faults(&self) -> Faults {
         Faults::new(self.shared.clone())
     }
 
-    /// What a power cut could not take, at whatever moment it is asked.
+    /// Returns a live view of the data that would survive a power loss.
     pub fn sure_disk(&self) -> SureDisk {
         SureDisk::new(self.shared.clone())
     }
 
-    /// Splits the network, and sets its delays.
+    /// Returns a handle for controlling network partitions and delays.
     pub fn network(&self) -> Network {
         Network::new(self.shared.clone())
     }
 
-    /// A hash over every step so far and the bytes it moved.
+    /// Returns a hash of all steps so far and the bytes that they transferred.
     pub fn trace_hash(&self) -> u64 {
         self.shared.world(|world| world.trace.hash())
     }
 
-    /// How many steps have been traced.
+    /// Returns the number of traced steps.
     pub fn trace_steps(&self) -> u64 {
         self.shared.world(|world| world.trace.steps())
     }
 
-    /// Disk operations of all processes so far.
+    /// Returns the disk operation counts of all processes so far.
     pub fn io_counts(&self) -> IoCounts {
         self.shared.world(|world| world.ios.counts)
     }
 
-    /// Whether a power cut now would change nothing on the disk.
+    /// Returns whether a power loss now would change nothing on the disk.
     pub fn disk_is_synced(&self) -> bool {
         self.shared.world(|world| world.disk.is_synced())
     }
 
-    /// Bytes that the files take.
+    /// Returns the disk space used by files, in bytes.
     pub fn disk_used_bytes(&self) -> u64 {
         self.shared.world(|world| world.disk.used_bytes())
     }
 
-    /// A file's bytes as any process would see them now.
+    /// Returns a file's contents as a process would see them now.
     pub fn read_file(&self, path: &Path) -> io::Result<Vec<u8>> {
         let read = self.shared.world(|world| {
             world.disk.inspect(path, |file| {

@@ -1,9 +1,8 @@
-//! Tasks: which are ready, which runs next, and how they are dropped when their process ends.
+//! The simulator's task scheduler, and task cleanup at process exit.
 //!
-//! The next shard is drawn by the seed among those with a ready task. Within a shard a task that
-//! became ready may overtake up to `OVERTAKEN_MAX` others, so no order but that of a task's own
-//! steps can be relied on; one that yields runs after all that are ready then, as `yield_now`
-//! promises.
+//! The next shard is chosen at random among those with a ready task. Within a shard, a newly ready task may overtake up
+//! to `OVERTAKEN_MAX` others, so code cannot rely on any order between tasks. A task that yields runs after all tasks
+//! that were ready at that time, as `yield_now` guarantees.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -15,17 +14,17 @@ use async_task::{Builder, Runnable, ScheduleInfo, WithInfo};
 use super::rng::Rng;
 use super::world::{ProcessId, Shared};
 
-/// How many ready tasks of its shard a task may overtake.
+/// The maximum number of ready tasks on its shard that a task may overtake.
 const OVERTAKEN_MAX: u64 = 4;
 
-/// A shard of one boot.
+/// Identifies one shard of one simulated process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct ShardKey {
     pub(crate) process: ProcessId,
     pub(crate) shard: u16,
 }
 
-/// What is known of each task.
+/// The metadata stored with each task.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TaskMeta {
     pub(crate) id: u64,
@@ -37,7 +36,7 @@ pub(crate) type TaskHandle<T> = async_task::Task<T, TaskMeta>;
 #[derive(Default)]
 struct ShardQueue {
     ready: BTreeMap<(u64, u64), Runnable<TaskMeta>>,
-    /// A waker of each task that has not ended, to find them all when the process ends.
+    /// A waker for each live task, used to drop them all when the process exits.
     alive: BTreeMap<u64, (&'static str, Waker)>,
 }
 
@@ -74,7 +73,7 @@ impl Ready {
             .insert((place + later, place), runnable);
     }
 
-    /// Draws the next task to run.
+    /// Picks the next task to run.
     pub(crate) fn next(&mut self) -> Option<(ShardKey, Runnable<TaskMeta>)> {
         let waiting = self
             .queues
@@ -93,7 +92,7 @@ impl Ready {
             .queues
             .iter_mut()
             .filter(|(_, queue)| !queue.ready.is_empty());
-        let (key, queue) = candidates.nth(nth).expect("below their number");
+        let (key, queue) = candidates.nth(nth).expect("the index is below the shard count");
         let (_, runnable) = queue.ready.pop_first().expect("not empty");
         Some((*key, runnable))
     }
@@ -106,7 +105,7 @@ impl Ready {
         self.rng.coin()
     }
 
-    /// Wakers of all tasks of a shard, each of which puts its task into the ready queue.
+    /// Returns the wakers of all live tasks on a shard.
     pub(crate) fn wakers(&self, key: ShardKey) -> Vec<Waker> {
         let queue = self.queues.get(&key);
         queue
@@ -133,7 +132,7 @@ impl Ready {
         assert!(queue.is_none_or(|queue| queue.ready.is_empty() && queue.alive.is_empty()));
     }
 
-    /// The names of all tasks that have not ended, for messages.
+    /// Returns the names of all live tasks, for failure messages.
     pub(crate) fn alive(&self) -> Vec<String> {
         let of_shard = |(key, queue): (&ShardKey, &ShardQueue)| {
             let ShardKey { process, shard } = *key;
@@ -146,7 +145,7 @@ impl Ready {
     }
 }
 
-/// Takes a task off the list of those alive, however it ends.
+/// A guard that removes a task from the list of live tasks when dropped.
 struct Registered {
     shared: Arc<Shared>,
     key: ShardKey,
@@ -166,7 +165,7 @@ impl Drop for Registered {
     }
 }
 
-/// Makes a task and puts it into the ready queue.
+/// Creates a task and schedules it.
 pub(crate) fn spawn<F>(
     shared: &Arc<Shared>,
     key: ShardKey,

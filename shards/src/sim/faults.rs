@@ -1,4 +1,4 @@
-//! Faults on purpose: what shall go wrong with which disk operation.
+//! Fault injection for the simulated disk.
 
 use std::io;
 use std::path::Path;
@@ -17,7 +17,7 @@ pub const ENOENT: i32 = Errno::NOENT.raw_os_error();
 /// No space left on device.
 pub const ENOSPC: i32 = Errno::NOSPC.raw_os_error();
 
-/// Which operations a fault is for. The default matches all.
+/// A filter that selects the operations affected by a fault. The default matches all.
 #[derive(Clone, Default, Debug)]
 pub struct Matching {
     /// Only operations of this kind.
@@ -27,7 +27,7 @@ pub struct Matching {
 }
 
 impl Matching {
-    /// All operations of a kind.
+    /// Matches all operations of one kind.
     pub fn kind(kind: IoKind) -> Matching {
         Matching {
             kind: Some(kind),
@@ -35,7 +35,7 @@ impl Matching {
         }
     }
 
-    /// Of these, those on paths that contain `text`.
+    /// Restricts the filter to paths that contain `text`.
     pub fn on(mut self, text: &str) -> Matching {
         self.path_contains = Some(text.to_owned());
         self
@@ -51,21 +51,21 @@ impl Matching {
 #[derive(Debug)]
 struct Rule {
     matching: Matching,
-    /// Matching operations to let pass before it applies.
+    /// Number of matching operations to skip before the rule applies.
     skip: u64,
-    /// How many operations it then applies to.
+    /// Number of operations that the rule still applies to.
     times: u64,
     effect: Effect,
 }
 
-/// What befalls one operation.
+/// The error and delay injected into one operation.
 #[derive(Clone, Copy, Default, Debug)]
 pub(crate) struct Effect {
     pub(crate) errno: Option<Errno>,
     pub(crate) delay: Duration,
 }
 
-/// The faults that are in force.
+/// The active fault rules.
 #[derive(Debug, Default)]
 pub(crate) struct FaultRules {
     rules: Vec<Rule>,
@@ -74,7 +74,7 @@ pub(crate) struct FaultRules {
 }
 
 impl FaultRules {
-    /// Asked once for each operation, when it is submitted.
+    /// Returns the faults for an operation. Must be called exactly once, at its submission.
     pub(crate) fn effect(&mut self, kind: IoKind, path: &Path) -> Effect {
         let mut total = Effect::default();
         for rule in &mut self.rules {
@@ -94,7 +94,7 @@ impl FaultRules {
     }
 }
 
-/// Plants faults, see `Simulation::faults`. They stay in force over boots.
+/// A handle for injecting faults; see `Simulation::faults`. Faults persist across process restarts.
 #[derive(Clone)]
 pub struct Faults {
     shared: Arc<Shared>,
@@ -115,9 +115,8 @@ impl Faults {
         self.shared.world(|world| world.faults.rules.push(rule));
     }
 
-    /// Fails one operation with `errno`: the `nth` matching one from now on, counted from 0. A
-    /// failed write may have written a part; what a failed sync covered is never durable for
-    /// sure.
+    /// Fails the `nth` matching operation from now, counted from 0, with `errno`. A failed write may have written a
+    /// prefix. Data covered by a failed sync can never be made durable.
     pub fn fail(&self, matching: Matching, nth: u64, errno: i32) {
         let errno = Some(Errno::from_raw_os_error(errno));
         self.add(
@@ -131,7 +130,7 @@ impl Faults {
         );
     }
 
-    /// Whether an error is still to come: no operation has met it yet.
+    /// Returns whether an injected error has yet to hit an operation.
     pub fn errors_left(&self) -> bool {
         let is_error = |rule: &Rule| rule.effect.errno.is_some();
         self.shared
@@ -152,7 +151,7 @@ impl Faults {
         );
     }
 
-    /// Lets the next `times` matching operations take `delay` longer.
+    /// Delays each of the next `times` matching operations by `delay`.
     pub fn slow(&self, matching: Matching, times: u64, delay: Duration) {
         self.add(
             matching,
@@ -165,30 +164,30 @@ impl Faults {
         );
     }
 
-    /// Ends all faults of the functions above; what is damaged stays so.
+    /// Removes all fault rules. Existing corruption remains.
     pub fn clear(&self) {
         self.shared
             .world(|world| world.faults = FaultRules::default());
     }
 
-    /// How large the disk is. What goes beyond fails with ENOSPC.
+    /// Sets the disk's capacity. Allocations beyond it fail with ENOSPC.
     pub fn disk_bytes(&self, total: u64) {
         self.shared.world(|world| world.disk.set_capacity(total));
     }
 
-    /// Flips the bits of `mask` in the byte at `offset` of a file, in every copy there is.
+    /// Flips the `mask` bits of the byte at `offset`, in both the visible and the durable contents.
     pub fn corrupt(&self, path: &Path, offset: u64, mask: u8) -> io::Result<()> {
         let found = self
             .shared
             .world(|world| world.disk.inspect(path, |file| file.corrupt(offset, mask)));
         match found {
             Some(true) => Ok(()),
-            Some(false) => Err(io::Error::new(io::ErrorKind::UnexpectedEof, "past the end")),
+            Some(false) => Err(io::Error::new(io::ErrorKind::UnexpectedEof, "offset is beyond the end of the file")),
             None => Err(io::ErrorKind::NotFound.into()),
         }
     }
 
-    /// Makes reads of the 4 KiB block at `offset` fail with EIO until it is written again.
+    /// Makes reads of the 4 KiB block at `offset` fail with EIO until it is rewritten.
     pub fn unreadable(&self, path: &Path, offset: u64) -> io::Result<()> {
         let found = self.shared.world(|world| {
             world
@@ -198,27 +197,25 @@ impl Faults {
         found.ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
-    /// Puts back what the 4 KiB block at `offset` held, so that it can be read again: at most a block,
-    /// and zeros after it.
+    /// Makes the 4 KiB block at `offset` readable again, with `bytes` (at most one block) padded with zeros.
     pub fn restore(&self, path: &Path, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let found = self
             .shared
             .world(|world| world.disk.inspect(path, |file| file.restore(offset, bytes)));
         match found {
             Some(true) => Ok(()),
-            Some(false) => Err(io::Error::new(io::ErrorKind::UnexpectedEof, "past the end")),
+            Some(false) => Err(io::Error::new(io::ErrorKind::UnexpectedEof, "offset is beyond the end of the file")),
             None => Err(io::ErrorKind::NotFound.into()),
         }
     }
 
-    /// Plants a lie: syncs succeed and make nothing durable. A test that passes with it on tests
-    /// nothing.
+    /// Makes syncs succeed without making anything durable. A durability test that still passes is ineffective.
     pub fn sync_is_a_lie(&self, lie: bool) {
         self.shared.world(|world| world.faults.sync_is_a_lie = lie);
     }
 
-    /// Lets `write_durable` make durable its own bytes alone, as with O_DSYNC or FUA, instead
-    /// of all that had been written to the file before. An engine may do either.
+    /// Makes `write_durable` cover only its own bytes, as with O_DSYNC or FUA, instead of all earlier writes to the
+    /// file. An engine may do either.
     pub fn durable_write_covers_itself_only(&self, only: bool) {
         self.shared
             .world(|world| world.faults.durable_write_covers_itself_only = only);

@@ -1,10 +1,8 @@
-//! Disk operations in flight: when each is carried out, and what becomes of those whose process
-//! has ended.
+//! In-flight disk operations: when each takes effect, and what happens to it if its process exits.
 //!
-//! An operation takes effect at the instant of its completion, never before. When its process is
-//! killed it is carried out later (perhaps during the next boot), or never; until then the kernel
-//! holds its descriptor, and with it the flock. At a power cut it may take effect and then be
-//! torn like any unsynced change.
+//! An operation takes effect at its completion, never earlier. If its process is killed, it completes later (possibly
+//! after a restart) or never. Until then it keeps its descriptor open, and so holds the flock. On a power loss it may
+//! take effect and then be torn like any unsynced change.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -19,25 +17,25 @@ use super::rng::Rng;
 use super::world::{CLIENTS, Event, ProcessId, Shared, World};
 use rustix::io::Errno;
 
-/// How long the operations of a killed process may go on: less than the 5 s for which a start
-/// waits for the lock.
+/// The maximum time that a killed process's operations stay in flight. Less than the 5 s that startup waits for the
+/// directory lock.
 const ORPHAN_DELAY_MAX: Duration = Duration::from_secs(4);
 
-/// When a chosen operation is to end everything.
+/// The point in an operation at which an injected crash happens.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CutMoment {
-    /// It has just been submitted: it may take effect, in part or not at all.
+    /// Just after submission. The operation may take effect fully, partly or not at all.
     Submitted,
-    /// It has just taken effect, and nobody has been told yet.
+    /// Just after the operation takes effect, before its task is woken.
     Completed,
 }
 
-/// What a chosen operation brings about.
+/// The kind of injected crash.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CutKind {
-    /// The process that submitted it is killed.
+    /// The process that submitted the operation is killed.
     Kill,
-    /// The power fails.
+    /// The machine loses power.
     PowerCut,
 }
 
@@ -51,18 +49,18 @@ pub(crate) struct CutPlan {
 /// Counts of disk operations by processes (not by clients).
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct IoCounts {
-    /// Operations begun that change the disk or make a change durable: what
-    /// `Simulation::cut_at_io` counts. A `write_durable` counts twice.
+    /// Submitted operations that modify or sync the disk, as counted by `Simulation::cut_at_io`. A `write_durable`
+    /// counts twice.
     pub changes: u64,
-    /// All operations begun.
+    /// All submitted operations.
     pub submitted: u64,
     /// All operations that took effect or failed.
     pub completed: u64,
-    /// Writes begun.
+    /// Submitted writes.
     pub writes: u64,
-    /// File syncs begun.
+    /// Submitted file syncs.
     pub syncs: u64,
-    /// Reads begun.
+    /// Submitted reads.
     pub reads: u64,
 }
 
@@ -72,17 +70,17 @@ struct InFlight {
     process: ProcessId,
     event: (u64, u64),
     waker: Option<Waker>,
-    /// The error that it was chosen to fail with.
+    /// The injected error, if any.
     fault: Option<Errno>,
-    /// Its number among those that change the disk, if it does.
+    /// The operation's index among those that modify the disk, if it does.
     nth: Option<u64>,
-    /// Its process has ended.
+    /// Whether its process has exited.
     orphaned: bool,
-    /// Nobody waits for it any more.
+    /// Whether its future was dropped.
     forgotten: bool,
 }
 
-/// The operations in flight, and the results that nobody has taken yet.
+/// In-flight operations, and results that have not been taken yet.
 #[derive(Debug, Default)]
 pub(crate) struct Ios {
     in_flight: BTreeMap<u64, InFlight>,
@@ -90,7 +88,7 @@ pub(crate) struct Ios {
     next: u64,
     pub(crate) counts: IoCounts,
     pub(crate) plan: Option<CutPlan>,
-    /// A plan's moment has come: whose operation it was.
+    /// A scheduled crash that is now due, with the process whose operation triggered it.
     pub(crate) cut: Option<(ProcessId, CutKind)>,
 }
 
@@ -105,7 +103,7 @@ fn is_aligned(op: &Op) -> bool {
     }
 }
 
-/// How long an operation takes: an SSD with a tail.
+/// Returns a random latency, modelled on an SSD with a long tail.
 fn latency(op: &Op, rng: &mut Rng) -> Duration {
     let base_us = match op.kind() {
         IoKind::Write => rng.range(15..60),
@@ -124,7 +122,7 @@ fn latency(op: &Op, rng: &mut Rng) -> Duration {
 }
 
 impl World {
-    /// Begins an operation. Its completion is an event.
+    /// Submits an operation and schedules its completion event.
     pub(crate) fn io_submit(&mut self, process: ProcessId, op: Op) -> u64 {
         let id = self.ios.next;
         self.ios.next += 1;
@@ -193,13 +191,13 @@ impl World {
         }
     }
 
-    /// The instant at which an operation takes effect.
+    /// Performs an operation when its completion event fires.
     pub(crate) fn io_completes(&mut self, id: u64) {
         let in_flight = self
             .ios
             .in_flight
             .remove(&id)
-            .expect("its event comes once");
+            .expect("an operation completes once");
         let InFlight {
             op,
             process,
@@ -277,7 +275,7 @@ impl World {
                 },
                 Some(errno),
             ) => {
-                // Some of it may have been written before the error.
+                // A prefix may have been written before the error.
                 let blocks = data.len() / BLOCK_BYTES;
                 let written = self.rng.disk.index(blocks + 1) * BLOCK_BYTES;
                 if written > 0 {
@@ -320,19 +318,19 @@ impl World {
         }
     }
 
-    /// Takes the result of an operation, or leaves the waker for it.
+    /// Takes the operation's result, or stores the waker until it is available.
     pub(crate) fn io_poll(&mut self, id: u64, waker: &Waker) -> Poll<io::Result<Output>> {
         if let Some(result) = self.ios.done.remove(&id) {
             return Poll::Ready(result);
         }
-        // Not found: it belonged to a process that has ended, and is never heard of again.
+        // If the operation is not found, its process has exited and it never completes.
         if let Some(in_flight) = self.ios.in_flight.get_mut(&id) {
             in_flight.waker = Some(waker.clone());
         }
         Poll::Pending
     }
 
-    /// Nobody waits for it any more. It goes on all the same; what it opens is closed.
+    /// Handles a dropped future. The operation still runs, and any descriptor that it opens is closed.
     pub(crate) fn io_forget(&mut self, id: u64) {
         if let Some(in_flight) = self.ios.in_flight.get_mut(&id) {
             in_flight.waker = None;
@@ -349,7 +347,7 @@ impl World {
         }
     }
 
-    /// Decides for each operation of a process that ends whether it lands later or never.
+    /// Decides for each in-flight operation of an exiting process whether it takes effect later or never.
     pub(crate) fn io_process_ends(&mut self, process: ProcessId) {
         let mine = |in_flight: &InFlight| in_flight.process == process && !in_flight.orphaned;
         let all = self.ios.in_flight.iter();
@@ -361,8 +359,8 @@ impl World {
             in_flight.orphaned = true;
             let lands = in_flight.op.changes_the_disk() && self.rng.disk.coin();
             if lands && in_flight.op.fd().is_none() {
-                // A change of names is a system call: it ends before its process lets go of its
-                // descriptors, and with them of its locks.
+                // A directory operation is a synchronous system call, so it finishes before the process releases its
+                // descriptors and locks.
                 self.disk
                     .perform_orphaned(&in_flight.op, &mut self.rng.disk);
                 self.io_release(&in_flight.op);
@@ -377,7 +375,7 @@ impl World {
         self.disk.close_all(process);
     }
 
-    /// Whatever is in flight takes effect now or never, in any order; then the disk is cut.
+    /// Applies a random subset of the in-flight operations in random order, just before a power loss.
     pub(crate) fn io_power_cut(&mut self) {
         let mut left: Vec<InFlight> = std::mem::take(&mut self.ios.in_flight)
             .into_values()
@@ -394,7 +392,7 @@ impl World {
     }
 }
 
-/// Mostly soon, at times as late as can be.
+/// Returns a random delay for an orphaned operation: usually short, sometimes up to the maximum.
 fn orphan_delay(rng: &mut Rng) -> Duration {
     let max = u64::try_from(ORPHAN_DELAY_MAX.as_nanos()).expect("seconds");
     match rng.range(0..4) {
@@ -403,7 +401,7 @@ fn orphan_delay(rng: &mut Rng) -> Duration {
     }
 }
 
-/// A disk operation that a task waits for. Dropped, it leaves the operation to happen.
+/// The future for a disk operation. Dropping it does not cancel the operation.
 pub(crate) struct IoFuture {
     shared: Arc<Shared>,
     id: u64,

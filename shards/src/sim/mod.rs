@@ -1,9 +1,8 @@
-//! The simulator: many shards on one thread, on virtual time, from one seed.
+//! The deterministic simulator: many shards on one thread, in virtual time, driven by one seed.
 //!
-//! A [`Simulation`] is one machine with its disk and its network. Processes are booted on it, one
-//! after the other or side by side, and killed, or the power is cut; the disk persists. Client
-//! tasks run outside any process. Nothing happens but by its seed: the same seed and the same test
-//! give the same [`Simulation::trace_hash`].
+//! A [`Simulation`] is one machine with a disk and a network. Processes can be started sequentially or concurrently and
+//! then killed, or the machine can lose power; the disk persists. Client tasks run outside any process. The seed
+//! determines everything: the same seed and test give the same [`Simulation::trace_hash`].
 //!
 //! ```
 //! use std::time::Duration;
@@ -16,7 +15,7 @@
 //! assert!(!sim.is_running(process));
 //! ```
 //!
-//! Owns virtual time, the model disk and the model network. It must not know what runs on it.
+//! This module models time, the disk and the network, and is independent of the code that runs on it.
 
 mod client;
 mod control;

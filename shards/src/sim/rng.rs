@@ -1,7 +1,7 @@
-//! The simulator's only source of chance: xoshiro256++, seeded through SplitMix64.
+//! The simulator's only source of randomness: xoshiro256++, seeded through SplitMix64.
 //!
-//! Each part of the world (scheduler, disk, network, the programs themselves) draws from a stream
-//! of its own, so that one more draw in one part does not reshuffle all others.
+//! The scheduler, the disk, the network and the simulated programs each use a separate stream, so that an extra draw in
+//! one does not change the others.
 
 use std::ops::Range;
 
@@ -20,7 +20,7 @@ fn split_mix(state: &mut u64) -> u64 {
 }
 
 impl Rng {
-    /// The generator of one stream of a seed.
+    /// Creates the generator for one stream of a seed.
     pub(crate) fn new(seed: u64, stream: u64) -> Rng {
         let mut mix = seed ^ stream.wrapping_mul(0xd134_2543_de82_ef95);
         let mut state = [0; 4];
@@ -43,21 +43,21 @@ impl Rng {
         result
     }
 
-    /// A number in `range`, which must not be empty. The bias of the multiplication is below 2^-32
-    /// for the ranges used here and matters to no one.
+    /// Returns a number in `range`, which must not be empty. The bias is below 2^-32 for the ranges used here, which is
+    /// negligible.
     pub(crate) fn range(&mut self, range: Range<u64>) -> u64 {
-        assert!(range.start < range.end, "an empty range has no number");
+        assert!(range.start < range.end, "the range must not be empty");
         let width = u128::from(range.end - range.start);
         let scaled = (u128::from(self.next_u64()) * width) >> 64;
         range.start + u64::try_from(scaled).expect("scaled below a u64 width")
     }
 
-    /// An index below `len`, which must not be zero.
+    /// Returns an index below `len`, which must be nonzero.
     pub(crate) fn index(&mut self, len: usize) -> usize {
         usize::try_from(self.range(0..len as u64)).expect("below a usize")
     }
 
-    /// True in `of_1000` of a thousand cases.
+    /// Returns true with probability `of_1000` / 1000.
     pub(crate) fn chance(&mut self, of_1000: u64) -> bool {
         self.range(0..1000) < of_1000
     }

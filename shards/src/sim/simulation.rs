@@ -1,4 +1,4 @@
-//! The simulation itself: its loop, and the lives of processes.
+//! The simulation's main loop and process lifecycle.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,29 +21,29 @@ use crate::figures::Figures;
 use crate::task::{CatchPanic, TaskPanicked, panic_message};
 use crate::time::Instant;
 
-/// Polls without any event after which the clock moves on by a microsecond, so that a loop which
-/// looks at the clock and yields comes to its end.
+/// Number of consecutive polls without an event after which the clock advances by 1 µs. This lets a loop that checks
+/// the clock and yields terminate.
 const POLLS_AN_INSTANT_MAX: u32 = 1000;
 
-/// One boot of a simulated process.
+/// A handle to one run of a simulated process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Process(pub(super) ProcessId);
 
 impl Process {
-    /// Its number: boots are counted from 1.
+    /// Returns the process id. Ids are assigned in start order, from 1.
     pub fn id(self) -> u32 {
         self.0
     }
 }
 
-/// What a step was.
+/// The kind of a simulation step.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StepKind {
-    /// A task was polled; `process` is None for a client's.
+    /// A task was polled.
     Polled {
-        /// Whose task.
+        /// The task's process, or `None` for a client task.
         process: Option<Process>,
-        /// On which shard.
+        /// The task's shard.
         shard: ShardId,
         /// The name given to `spawn`.
         task: &'static str,
@@ -52,24 +52,24 @@ pub enum StepKind {
     Event,
 }
 
-/// A step that has just been made.
+/// A simulation step that has just completed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Step {
-    /// When.
+    /// The virtual time of the step.
     pub at: Instant,
-    /// What.
+    /// The kind of step.
     pub kind: StepKind,
 }
 
-/// The ends of `main`, left by the tasks for the loop.
+/// The results of finished `main` tasks, queued for the simulation loop.
 type EndedMains = Rc<RefCell<Vec<(ShardKey, Result<(), TaskPanicked>)>>>;
 
 type OnStep = Box<dyn FnMut(&Step)>;
 
-/// What each shard of a process runs.
+/// The main function of each shard of a process.
 type Main = Rc<dyn Fn(ShardId) -> LocalBoxFuture<'static, ()>>;
 
-/// A machine with its processes, its clients and its disk. See the module.
+/// A simulated machine with its processes, clients, disk and network.
 pub struct Simulation {
     pub(super) shared: Arc<Shared>,
     contexts: BTreeMap<ShardKey, Rc<ShardContext>>,
@@ -84,7 +84,7 @@ pub struct Simulation {
 }
 
 impl Simulation {
-    /// A machine with an empty disk. Everything that happens on it follows from `seed`.
+    /// Creates a machine with an empty disk. `seed` determines everything that happens on it.
     pub fn new(seed: u64) -> Simulation {
         let shared = Shared::new(seed);
         let key = ShardKey {
@@ -115,9 +115,8 @@ impl Simulation {
         self.contexts.insert(key, context);
     }
 
-    /// Starts a process of `shards` shards and runs `main` on each. Nothing runs before the
-    /// simulation does. A shard's other tasks are dropped when its `main` returns; the process
-    /// ends when all have.
+    /// Starts a process with `shards` shards that each run `main`. Nothing executes until the simulation is run. A
+    /// shard's other tasks are dropped when its `main` returns, and the process exits when all have returned.
     pub fn boot<F, Fut>(&mut self, shards: u16, main: F) -> Process
     where
         F: Fn(ShardId) -> Fut + 'static,
@@ -127,7 +126,7 @@ impl Simulation {
         self.start(shards, &main)
     }
 
-    /// Apart from `boot`, so that it is compiled once and not for each `main` of a test.
+    /// The non-generic part of `boot`, split out so that it is compiled only once.
     fn start(&mut self, shards: u16, main: &Main) -> Process {
         assert!(shards > 0, "a process has at least one shard");
         let process = self.next_process;
@@ -140,7 +139,7 @@ impl Simulation {
             let key = ShardKey { process, shard };
             self.add_shard(key, shards, figures.clone());
             let main = Rc::clone(main);
-            // `main` itself is called on its shard too.
+            // Call `main` inside the task, so that it also runs in its shard's context.
             let body = CatchPanic::new("main", async move { main(ShardId(shard)).await });
             self.spawn_main(key, body);
         }
@@ -156,7 +155,7 @@ impl Simulation {
         executor::spawn(&self.shared, key, "main", body).detach();
     }
 
-    /// Starts a task outside any process. The facade's functions work in it as on a shard.
+    /// Spawns a client task outside any process. This crate's free functions work in it as on a shard.
     pub fn spawn<F>(&mut self, name: &'static str, future: F) -> ClientTask<F::Output>
     where
         F: Future + 'static,
@@ -175,7 +174,7 @@ impl Simulation {
         ClientTask { name, output }
     }
 
-    /// Calls `check` after each step, outside any shard. A model checks its invariants there.
+    /// Calls `check` after each step, outside any shard. Models use this to check their invariants.
     pub fn on_step(&mut self, check: impl FnMut(&Step) + 'static) {
         self.on_step = Some(Box::new(check));
     }
@@ -185,17 +184,17 @@ impl Simulation {
         self.step(u64::MAX)
     }
 
-    /// From now on a panic in a process's task is only counted. Otherwise it surfaces.
+    /// Makes later panics in a process's tasks only be counted. By default they fail the test.
     pub fn expect_panics(&mut self) {
         self.panics_expected = true;
     }
 
-    /// Panics of tasks and of `main` that were expected.
+    /// Returns the number of expected panics so far, including those of `main`.
     pub fn panics(&self) -> u64 {
         self.panics
     }
 
-    /// Makes one step, if there is something to do up to `horizon`, a clock's reading.
+    /// Makes one step, if there is anything to do up to the virtual time `horizon`.
     pub(super) fn step(&mut self, horizon: u64) -> bool {
         let (now, next) = self
             .shared
@@ -251,7 +250,7 @@ impl Simulation {
             self.task_unwound(key, task.name, &*payload);
         }
         if context.caught_panics.get() > caught_before {
-            self.count_panic(key, task.name, "(the message stands above)");
+            self.count_panic(key, task.name, "(see the panic message above)");
         }
         let process = (key.process != CLIENTS).then_some(Process(key.process));
         StepKind::Polled {
@@ -261,7 +260,7 @@ impl Simulation {
         }
     }
 
-    /// A poll ended by unwinding: a process that ends on purpose, or a client's panic.
+    /// Handles a poll that unwound: a deliberate process exit, or a panic in a client task.
     fn task_unwound(
         &mut self,
         key: ShardKey,
@@ -287,7 +286,7 @@ impl Simulation {
         self.panics += 1;
     }
 
-    /// A panic that the test shall see, with the seed that brings it back.
+    /// Fails the test because of a task's panic.
     fn surface(&self, key: ShardKey, task: &'static str, message: &str) -> ! {
         let ShardKey { process, shard } = key;
         let whose = if process == CLIENTS {
@@ -298,14 +297,14 @@ impl Simulation {
         self.fail(&format!("task {task} ({whose}) panicked: {message}"))
     }
 
-    /// Ends the test, saying when and by which seed.
+    /// Fails the test, reporting the seed and the virtual time.
     pub(super) fn fail(&self, message: &str) -> ! {
         let seed = self.shared.seed;
         let now = self.shared.world(|world| world.now());
         panic!("simulation of seed {seed} at {now} ns: {message}")
     }
 
-    /// What a step has left to be done outside of tasks.
+    /// Applies any injected crash and handles finished `main` tasks, after a step.
     fn settle(&mut self) {
         if let Some((process, kind)) = self.shared.world(|world| world.ios.cut.take()) {
             match kind {
@@ -336,8 +335,8 @@ impl Simulation {
         }
     }
 
-    /// Ends a process: first for the world, so that its last futures do nothing any more when
-    /// they are dropped, then for its tasks.
+    /// Terminates a process. It is marked as dead before its tasks are dropped, so that their destructors have no
+    /// effect.
     pub(super) fn end(&mut self, process: ProcessId, ending: Ending) {
         if self.mains.remove(&process).is_none() {
             return;
@@ -364,7 +363,7 @@ impl Simulation {
         self.mains.keys().copied().collect()
     }
 
-    /// Drops all futures of a shard with its context set, and whatever they spawn by that.
+    /// Drops all futures of a shard inside its context, including any that their destructors spawn.
     fn drop_tasks(&mut self, key: ShardKey) {
         let Some(context) = self.contexts.get(&key) else {
             return;
@@ -380,7 +379,7 @@ impl Simulation {
                 break;
             }
             for runnable in ready {
-                // A panic of a destructor cannot be anyone's any more: it is only counted.
+                // No task is left to report a destructor's panic to, so only count it.
                 let dropped = catch_unwind(AssertUnwindSafe(move || drop(runnable)));
                 self.panics += u64::from(dropped.is_err());
             }
@@ -406,7 +405,7 @@ impl Drop for Simulation {
 
 #[allow(
     clippy::print_stderr,
-    reason = "the one line that brings a failed test back"
+    reason = "the seed is needed to reproduce a failed test"
 )]
 fn report_seed(seed: u64) {
     eprintln!("the simulation's seed was {seed}");

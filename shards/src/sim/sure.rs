@@ -1,12 +1,11 @@
-//! The part of the disk that is beyond all chance.
+//! A view of the simulated disk's durable data.
 
 use std::sync::Arc;
 
 use super::world::Shared;
 
-/// What a power cut could not take, see `Simulation::sure_disk`: bytes that are durable, that no
-/// change under way touches, in files whose names are durable all the way up. It looks at the
-/// disk alone and asks no process.
+/// A view of the data that would survive any power loss; see `Simulation::sure_disk`. It covers durable bytes that no
+/// unsynced change touches, in files whose entire path is durable. It reads only the disk, not any process's state.
 #[derive(Clone)]
 pub struct SureDisk {
     shared: Arc<Shared>,
@@ -17,8 +16,8 @@ impl SureDisk {
         SureDisk { shared }
     }
 
-    /// Whether `look` takes any of the runs of sure bytes. A run is what lies together in a file;
-    /// holes and blocks of zeros end it.
+    /// Returns whether `look` accepts any contiguous range of durable bytes in a file. Holes and zero blocks end a
+    /// range.
     pub fn any_run(&self, look: impl FnMut(&[u8]) -> bool) -> bool {
         self.shared.world(|world| world.disk.any_sure_run(look))
     }
@@ -60,13 +59,13 @@ mod tests {
                 let (first, second) = (block(b"sure"), block(b"else"));
                 file.write(IoClass::Commit, 0, &first).await.unwrap();
                 file.sync(IoClass::Commit).await.unwrap();
-                assert!(!holds(), "its name may be lost");
+                assert!(!holds(), "the file's directory entry is not durable");
                 dir::sync(Path::new("/d")).await.unwrap();
-                assert!(!holds(), "its directory's name may be lost");
+                assert!(!holds(), "the parent's directory entry is not durable");
                 dir::sync(Path::new("/")).await.unwrap();
                 assert!(holds());
                 file.write(IoClass::Commit, 0, &second).await.unwrap();
-                assert!(!holds(), "what is written over it may land or not");
+                assert!(!holds(), "an unsynced overwrite may or may not survive");
                 file.sync(IoClass::Commit).await.unwrap();
                 assert!(!holds());
             }

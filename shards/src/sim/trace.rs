@@ -1,8 +1,6 @@
-//! One number over everything that happened, in order: two runs are the same run exactly if their
-//! hashes are equal.
+//! A hash over all events in order, used to check that two runs are identical.
 
-/// A running 64-bit hash of the simulation's steps. Not for hostile input; it only has to notice a
-/// difference.
+/// A running 64-bit hash of the simulation's steps. Not cryptographic; it only has to detect differences.
 #[derive(Debug, Default)]
 pub(crate) struct Trace {
     hash: u64,
@@ -30,7 +28,7 @@ impl Trace {
         self.word(u64::from_le_bytes(last));
     }
 
-    /// Begins a step: what it is, when, and whom it concerns.
+    /// Records the start of a step: its kind, its time and the id of its subject.
     pub(crate) fn step(&mut self, kind: u64, at: u64, whom: u64) {
         self.steps += 1;
         self.word(kind);

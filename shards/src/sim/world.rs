@@ -1,9 +1,8 @@
-//! All state of a simulation but its tasks: clock, events, disk, network, processes.
+//! All simulation state except the tasks: clock, events, disk, network and processes.
 //!
-//! It is shared as `Arc<Shared>` behind mutexes which nobody ever waits for (there is one
-//! thread), because wakers and accepted sockets must be `Send`. Rules: no foreign code runs while
-//! the world is locked; wakers are collected and woken after it. The ready queues have a mutex of
-//! their own, so that a waker may be used whoever holds the world.
+//! The state is an `Arc<Shared>` with mutexes because wakers and accepted sockets must be `Send`. There is only one
+//! thread, so the mutexes are never contended. No outside code runs while the world is locked; wakers are collected and
+//! woken afterwards. The ready queues have their own mutex, so that a waker can be used while the world is locked.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -20,34 +19,34 @@ use super::net::Net;
 use super::rng::Rng;
 use super::trace::Trace;
 
-/// A boot of a process, counted from 1. 0 is the pseudo process that client tasks run in.
+/// The id of one run of a process, counted from 1. Id 0 is the pseudo process of client tasks.
 pub(crate) type ProcessId = u32;
 
 /// The pseudo process of client tasks.
 pub(crate) const CLIENTS: ProcessId = 0;
 
-/// 2026-01-01T00:00:00Z: what the wall clock says when a simulation begins.
+/// The wall clock's initial value: 2026-01-01T00:00:00Z.
 const WALL_CLOCK_START_MS: i64 = 1_767_225_600_000;
 
-/// What happens at an instant.
+/// A scheduled simulation event.
 #[derive(Debug)]
 pub(crate) enum Event {
     Timer(u64),
-    /// The disk operation of this number is carried out.
+    /// The disk operation with this id takes effect.
     Io(u64),
     Net(super::net::NetEvent),
 }
 
-/// Why a process ended.
+/// The reason why a simulated process exited.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Ending {
     /// `main` returned on every shard.
     Returned,
-    /// By `Simulation::kill`, or a kill at a chosen operation.
+    /// The process was killed by `Simulation::kill` or by an injected crash.
     Killed,
-    /// The power failed.
+    /// The machine lost power.
     PowerCut,
-    /// It called `fatal`, with this reason.
+    /// The process called `fatal` with this reason.
     Fatal(String),
     /// `main` panicked on a shard.
     Panicked(String),
@@ -73,15 +72,15 @@ pub(crate) struct World {
     pub(crate) net: Net,
     pub(crate) trace: Trace,
     pub(crate) rng: Streams,
-    /// Memory that outlives processes, by its name.
+    /// Staging memory, which outlives processes, by path.
     pub(crate) staging: BTreeMap<PathBuf, Memory>,
 }
 
-/// The generators of the parts of the world.
+/// The independent random streams of the simulation's components.
 pub(crate) struct Streams {
     pub(crate) disk: Rng,
     pub(crate) net: Rng,
-    /// What the programs draw.
+    /// The stream for the simulated programs.
     pub(crate) programs: Rng,
 }
 
@@ -123,7 +122,7 @@ impl World {
         self.clock = self.clock.max(at);
     }
 
-    /// The code that runs has taken so long.
+    /// Advances the clock by the time that the running code is simulated to take.
     pub(crate) fn pass(&mut self, time: Duration) {
         self.clock += u64::try_from(time.as_nanos()).unwrap_or(u64::MAX / 4);
     }
@@ -137,7 +136,7 @@ impl World {
         self.wall_offset_ms += by_ms;
     }
 
-    /// Lets `event` happen after `delay`. Events of one instant happen in the order of this call.
+    /// Schedules `event` after `delay`. Events at the same instant fire in scheduling order.
     pub(crate) fn after(&mut self, delay: Duration, event: Event) -> (u64, u64) {
         let nanos = u64::try_from(delay.as_nanos()).unwrap_or(u64::MAX);
         self.at(self.clock.saturating_add(nanos), event)
@@ -158,12 +157,12 @@ impl World {
         self.events.first_key_value().map(|(key, _)| key.0)
     }
 
-    /// Whether anything but timers is still to come.
+    /// Returns whether any event other than a timer is pending.
     pub(crate) fn is_under_way(&self) -> bool {
         self.events.len() > self.timers.len()
     }
 
-    /// Moves the clock to the next event and lets it happen. False if there is none.
+    /// Advances the clock to the next event and fires it. Returns false if there is none.
     pub(crate) fn next_event(&mut self) -> bool {
         let Some((key, event)) = self.events.pop_first() else {
             return false;
@@ -200,7 +199,7 @@ impl World {
         id
     }
 
-    /// The waker that a timer which has not fired shall wake. False if it has fired.
+    /// Updates a pending timer's waker. Returns false if the timer has fired.
     pub(crate) fn update_timer(&mut self, id: u64, waker: &Waker) -> bool {
         match self.timers.get_mut(&id) {
             Some(timer) => {
@@ -217,7 +216,8 @@ impl World {
         }
     }
 
-    /// Everything of the process that lies in the world ends; its tasks are the executor's.
+    /// Marks the process as exited and releases its disk and network resources. The executor drops its tasks
+    /// separately.
     pub(crate) fn process_ends(&mut self, process: ProcessId, ending: Ending) {
         let power_fails = ending == Ending::PowerCut;
         let state = self
@@ -233,7 +233,7 @@ impl World {
         self.net_process_ends(process, power_fails);
     }
 
-    /// What the disk holds after the power has failed. All processes have ended.
+    /// Applies a power loss to the disk and the staging memory. All processes must have exited.
     pub(crate) fn disk_loses_power(&mut self) {
         self.io_power_cut();
         self.disk.cut(&mut self.rng.disk);
@@ -258,7 +258,7 @@ impl Shared {
         })
     }
 
-    /// Acts on the world, then wakes what that has made ready.
+    /// Runs `act` on the world, then wakes the tasks that it made ready.
     pub(crate) fn world<R>(&self, act: impl FnOnce(&mut World) -> R) -> R {
         let mut world = self.world.lock().unwrap_or_else(PoisonError::into_inner);
         let result = act(&mut world);
@@ -271,7 +271,7 @@ impl Shared {
     }
 }
 
-/// Wakes what an act has made ready. Apart from it, as there are hundreds of acts to compile.
+/// Unlocks the world and wakes the collected wakers. Non-generic, to avoid compiling it for hundreds of closures.
 fn wake(mut world: MutexGuard<'_, World>) {
     let to_wake = std::mem::take(&mut world.to_wake);
     drop(world);

@@ -1,4 +1,4 @@
-//! Memory that many want: who waits for some, and for how much.
+//! A memory budget whose waiters can be observed.
 
 use std::fmt;
 use std::future::Future;
@@ -8,9 +8,9 @@ use std::task::Poll;
 
 use super::{Notify, Permit, Semaphore};
 
-/// Bytes in pools, each with a line of its own. Clones are the same.
+/// A set of byte pools, each with its own wait queue. Clones share the pools.
 ///
-/// Whoever waits tells those who can do something about it: see [`Budget::is_waited_for`].
+/// A task that can free memory can watch for waiters with [`Budget::is_waited_for`].
 #[derive(Clone)]
 pub struct Budget {
     inner: Rc<Inner>,
@@ -22,7 +22,7 @@ struct Inner {
 }
 
 impl Budget {
-    /// One with these pools, whose permits are bytes. They are named by their places here.
+    /// Creates a budget from semaphores whose permits are bytes. Pools are identified by their index.
     pub fn new(pools: impl IntoIterator<Item = Semaphore>) -> Self {
         Self {
             inner: Rc::new(Inner {
@@ -32,46 +32,46 @@ impl Budget {
         }
     }
 
-    /// So many bytes of that pool, unless they would have to be waited for.
+    /// Takes `bytes` from `pool`, or returns `None` if that would have to wait.
     #[inline]
     pub fn try_take(&self, pool: usize, bytes: u64) -> Option<Permit> {
         self.inner.pools[pool].try_acquire(bytes)
     }
 
-    /// Waits for so many bytes of that pool, or all it has if that is less. Takes part in the line from its
-    /// first poll until it is dropped.
+    /// Waits for `bytes` from `pool`, or for the whole pool if it is smaller. The future is queued from its first poll
+    /// until it completes or is dropped.
     pub async fn take(&self, pool: usize, bytes: u64) -> Permit {
         let mut waiting = pin!(self.inner.pools[pool].acquire(bytes));
         let first = std::future::poll_fn(|cx| Poll::Ready(waiting.as_mut().poll(cx)));
         if let Poll::Ready(permit) = first.await {
             return permit;
         }
-        // It stands in the line now: whoever watches finds it there.
+        // Notify only after queueing, so that watchers see this waiter.
         self.inner.waited_for.notify_all();
         waiting.await
     }
 
-    /// How many wait for that pool.
+    /// Returns the number of tasks waiting for `pool`.
     pub fn waiters(&self, pool: usize) -> usize {
         self.inner.pools[pool].waiters()
     }
 
-    /// What they want together, in bytes.
+    /// Returns the total bytes requested by the waiters of `pool`.
     pub fn wanted(&self, pool: usize) -> u64 {
         self.inner.pools[pool].wanted()
     }
 
-    /// All bytes of that pool.
+    /// Returns the capacity of `pool`, in bytes.
     pub fn total(&self, pool: usize) -> u64 {
         self.inner.pools[pool].total()
     }
 
-    /// Those that nobody holds.
+    /// Returns the free bytes of `pool`.
     pub fn free(&self, pool: usize) -> u64 {
         self.inner.pools[pool].available()
     }
 
-    /// Ends once somebody waits, for any pool.
+    /// Waits until any pool has a waiter.
     pub async fn is_waited_for(&self) {
         loop {
             let rung = self.inner.waited_for.notified();

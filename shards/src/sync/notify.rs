@@ -1,7 +1,7 @@
-//! A bell: tasks wait for it, others of the same shard ring it.
+//! Task notification within one shard.
 //!
-//! Invariant: a wake is never lost. A notified waiter that is dropped before it is polled
-//! passes a `notify_one` on to the next.
+//! Invariant: a wakeup is never lost. If a waiter woken by `notify_one` is dropped before it is polled, the
+//! notification passes to the next waiter.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -12,10 +12,10 @@ use std::task::{Context, Poll, Waker};
 
 use slab::Slab;
 
-/// Lets tasks of one shard wait for a word from others of it.
+/// A signal that lets tasks on one shard wait for each other.
 ///
-/// `notify_one` with nobody waiting leaves one permit, which the next waiter takes at once;
-/// further ones coalesce with it. `notify_all` wakes those who wait now and leaves nothing.
+/// If no task is waiting, `notify_one` stores a permit that the next waiter takes immediately; multiple permits
+/// coalesce into one. `notify_all` wakes only the current waiters and stores no permit.
 #[derive(Default)]
 pub struct Notify {
     state: RefCell<WaitList>,
@@ -24,9 +24,9 @@ pub struct Notify {
 #[derive(Default)]
 struct WaitList {
     permit: bool,
-    /// Kept for its memory when nobody waits.
+    /// The slab keeps its allocation while there are no waiters.
     waiters: Slab<Waiter>,
-    /// Those who have not been woken, by how long they have waited.
+    /// The waiters that have not been woken, oldest first.
     line: VecDeque<usize>,
 }
 
@@ -45,13 +45,13 @@ enum Woken {
 }
 
 impl Notify {
-    /// A bell that has not rung.
+    /// Creates a `Notify` without a permit.
     pub fn new() -> Notify {
         Notify::default()
     }
 
-    /// Waits for the next notification. One that comes after this call, and before the first
-    /// poll, counts: look at the condition between the two.
+    /// Waits for the next notification. The waiter is registered by this call, not by the first poll, so check the
+    /// condition between the two.
     pub fn notified(&self) -> Notified<'_> {
         let mut state = self.state.borrow_mut();
         let mut waiter = Waiter::default();
@@ -66,7 +66,7 @@ impl Notify {
         Notified { notify: self, id }
     }
 
-    /// Wakes the one who has waited longest, or leaves a permit.
+    /// Wakes the oldest waiter, or stores a permit if there is none.
     pub fn notify_one(&self) {
         let waker = {
             let mut state = self.state.borrow_mut();
@@ -83,7 +83,7 @@ impl Notify {
         }
     }
 
-    /// Wakes all who wait now.
+    /// Wakes all current waiters.
     pub fn notify_all(&self) {
         let mut left = self.waiters();
         while left > 0 {
@@ -101,7 +101,7 @@ impl Notify {
         }
     }
 
-    /// How many wait now.
+    /// Returns the number of current waiters.
     pub fn waiters(&self) -> usize {
         self.state.borrow().line.len()
     }
@@ -123,15 +123,15 @@ impl fmt::Debug for Notify {
     }
 }
 
-/// The wait of one task, from [`Notify::notified`].
+/// The future returned by [`Notify::notified`].
 #[must_use = "a wait does nothing unless awaited"]
 pub struct Notified<'a> {
     notify: &'a Notify,
-    /// Its waiter's, until it is done.
+    /// The waiter's slab index, until the future completes.
     id: usize,
 }
 
-/// Of one that is done.
+/// The id of a future that has completed.
 const NOBODY: usize = usize::MAX;
 
 impl Future for Notified<'_> {

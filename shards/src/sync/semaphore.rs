@@ -1,6 +1,6 @@
-//! Counted permits, given out in the order in which they were asked for, or to who asks for least.
+//! A counting semaphore that grants permits in FIFO order or smallest request first.
 //!
-//! Invariant: permits free + permits held + permits granted and not yet taken = the total.
+//! Invariant: free permits + held permits + permits granted but not yet taken = the total.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -10,17 +10,17 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-/// Bounds what is in use at once, within one shard. Clones share their permits.
+/// A semaphore that limits concurrent use of a resource within one shard. Clones share the permits.
 ///
-/// Of [`Semaphore::new`], first come, first served: a large request at the head holds back small
-/// ones behind it, so none starves. Of [`Semaphore::smallest_first`], small ones go before.
+/// With [`Semaphore::new`] it is FIFO: a large request at the head blocks smaller ones behind it, so none starves. With
+/// [`Semaphore::smallest_first`], small requests go first.
 #[derive(Clone)]
 pub struct Semaphore {
     inner: Rc<Inner>,
 }
 
-/// Of a semaphore that serves the smallest first: the oldest request goes before all others once
-/// this many times what it asks for has been given past it.
+/// In smallest-first mode, the oldest request gets priority once newer requests have been granted this many times its
+/// size.
 const PASSED_TIMES_MAX: u64 = 8;
 
 struct Inner {
@@ -32,22 +32,21 @@ struct Inner {
 
 struct Waiter {
     wanted: u64,
-    /// Permits given to younger requests while this was the oldest.
+    /// Permits granted to newer requests while this one was the oldest.
     passed: Cell<u64>,
     granted: Cell<bool>,
     waker: RefCell<Option<Waker>>,
 }
 
 impl Semaphore {
-    /// One with `permits` free.
+    /// Creates a FIFO semaphore with `permits` permits.
     pub fn new(permits: u64) -> Semaphore {
         Semaphore::with(permits, false)
     }
 
-    /// One with `permits` free that serves who asks for least, of those who ask for about as much
-    /// (less than twice) the first. The oldest that waits goes next when eight times as much as it
-    /// wants has been given past it: so nobody starves, and those who ask for much have a ninth of
-    /// it at least.
+    /// Creates a semaphore with `permits` permits that serves the smallest request first, and is FIFO within each
+    /// power-of-two size class. The oldest waiter goes next once eight times its size has been granted to newer ones.
+    /// So no request starves, and large requests get at least a ninth of the throughput.
     pub fn smallest_first(permits: u64) -> Semaphore {
         Semaphore::with(permits, true)
     }
@@ -63,8 +62,8 @@ impl Semaphore {
         }
     }
 
-    /// Waits for `wanted` permits together. More than there are in all waits for as long as
-    /// it takes until everything is free, and then holds everything: it is never stuck.
+    /// Waits for `wanted` permits at once. A request larger than the total is reduced to the total, so it cannot block
+    /// forever.
     pub fn acquire(&self, wanted: u64) -> Acquire {
         Acquire {
             inner: Rc::clone(&self.inner),
@@ -73,7 +72,7 @@ impl Semaphore {
         }
     }
 
-    /// Takes `wanted` permits if they are free now and nobody waits before.
+    /// Takes `wanted` permits if they are free and no request is waiting.
     pub fn try_acquire(&self, wanted: u64) -> Option<Permit> {
         let free = self.inner.free.get();
         if !self.inner.waiters.borrow().is_empty() || free < wanted {
@@ -86,22 +85,22 @@ impl Semaphore {
         })
     }
 
-    /// Permits there are in all.
+    /// Returns the total number of permits.
     pub fn total(&self) -> u64 {
         self.inner.total.get()
     }
 
-    /// Permits that nobody holds.
+    /// Returns the number of free permits.
     pub fn available(&self) -> u64 {
         self.inner.free.get()
     }
 
-    /// How many requests wait.
+    /// Returns the number of waiting requests.
     pub fn waiters(&self) -> usize {
         self.inner.waiters.borrow().len()
     }
 
-    /// What they want together.
+    /// Returns the total permits wanted by the waiting requests.
     pub fn wanted(&self) -> u64 {
         let waiters = self.inner.waiters.borrow();
         waiters.iter().map(|waiter| waiter.wanted).sum()
@@ -113,12 +112,12 @@ impl Inner {
         self.free.set(self.free.get() + count);
         assert!(
             self.free.get() <= self.total.get(),
-            "a permit came back twice"
+            "a permit was released twice"
         );
         self.grant();
     }
 
-    /// Gives what is free to those who wait, in order.
+    /// Grants free permits to waiters in priority order.
     fn grant(&self) {
         loop {
             let waker = {
@@ -148,14 +147,14 @@ impl Inner {
 }
 
 impl Inner {
-    /// Whose turn it is.
+    /// Returns the index of the waiter to serve next.
     fn next(&self, waiters: &VecDeque<Rc<Waiter>>) -> Option<usize> {
         let oldest = waiters.front()?;
         let was_passed = oldest.passed.get() >= oldest.wanted.saturating_mul(PASSED_TIMES_MAX);
         if !self.smallest_first || was_passed {
             return Some(0);
         }
-        // The first of the smallest: `min_by_key` keeps it.
+        // On ties `min_by_key` returns the first, which is the oldest.
         let class = |(_, waiter): &(usize, &Rc<Waiter>)| waiter.wanted.checked_ilog2();
         let smallest = waiters.iter().enumerate().min_by_key(class);
         smallest.map(|(index, _)| index)
@@ -172,8 +171,7 @@ impl fmt::Debug for Semaphore {
     }
 }
 
-/// A wait for permits, from [`Semaphore::acquire`]. It takes its place in the line at its first
-/// poll, and leaves it when dropped.
+/// The future returned by [`Semaphore::acquire`]. It joins the queue on its first poll, and leaves it when dropped.
 #[must_use = "a wait does nothing unless awaited"]
 pub struct Acquire {
     inner: Rc<Inner>,
@@ -204,7 +202,7 @@ impl Future for Acquire {
                     .waiters
                     .borrow_mut()
                     .push_back(Rc::clone(&waiter));
-                // It may go before all who wait.
+                // In smallest-first mode, the new request may overtake the waiting ones.
                 self.inner.grant();
                 if !waiter.granted.get() {
                     waiter.waker.replace(Some(cx.waker().clone()));
@@ -233,26 +231,26 @@ impl Drop for Acquire {
             let mut waiters = self.inner.waiters.borrow_mut();
             waiters.retain(|w| !Rc::ptr_eq(w, &waiter));
             drop(waiters);
-            // Those behind it may fit now.
+            // The requests behind this one may fit now.
             self.inner.grant();
         }
     }
 }
 
-/// Permits held; they go back when this is dropped.
-#[must_use = "the permits go back when this is dropped"]
+/// Held permits, which are released on drop.
+#[must_use = "the permits are released when this is dropped"]
 pub struct Permit {
     inner: Rc<Inner>,
     count: u64,
 }
 
 impl Permit {
-    /// How many permits this holds.
+    /// Returns the number of permits held.
     pub fn count(&self) -> u64 {
         self.count
     }
 
-    /// Gives back all but `keep` of them now.
+    /// Releases all but `keep` permits.
     pub fn shrink_to(&mut self, keep: u64) {
         let back = self.count.saturating_sub(keep);
         self.count -= back;

@@ -1,4 +1,4 @@
-//! Notify, Semaphore and Shutdown, polled by hand: they need no engine.
+//! Tests of `Notify`, `Semaphore` and `Shutdown`. They poll futures manually and need no engine.
 
 use std::future::Future;
 use std::pin::pin;
@@ -18,7 +18,7 @@ impl Wake for Count {
     }
 }
 
-/// A waker, and how often it was woken.
+/// Returns a waker and a function that counts its wakeups.
 fn waker() -> (Waker, impl Fn() -> usize) {
     let count = Arc::new(Count::default());
     let waker = Waker::from(Arc::clone(&count));
@@ -102,7 +102,7 @@ fn permits_go_out_in_the_order_they_were_asked_for() {
     let mut large = pin!(semaphore.acquire(4));
     let mut small = pin!(semaphore.acquire(1));
     assert!(poll!(large, waker).is_pending());
-    // One is free, but the large one is before it.
+    // One permit is free, but the large request is ahead in the queue.
     assert!(poll!(small, waker).is_pending());
     assert!(semaphore.try_acquire(1).is_none());
     drop(held);
@@ -128,7 +128,7 @@ fn the_smallest_go_first_and_of_about_one_size_the_oldest() {
     drop(all);
     let held = small.each_mut().map(|small| poll!(small, waker));
     assert!(held.iter().all(Poll::is_ready));
-    // Who fits goes at once, whoever waits for more.
+    // A request that fits is granted immediately, even though larger ones are waiting.
     assert!(poll!(pin!(semaphore.acquire(10)), waker).is_ready());
     for giant in &mut giants {
         assert!(poll!(giant, waker).is_pending());
@@ -174,7 +174,7 @@ fn a_waiter_that_gives_up_makes_way_and_gives_back_what_it_was_granted() {
     held.shrink_to(1);
     assert_eq!(held.count(), 1);
     drop(large);
-    // Granted now, and given back without having been taken.
+    // The small request has now been granted. Dropping it releases the untaken permit.
     drop(small);
     assert_eq!(semaphore.available(), 1);
     drop(held);

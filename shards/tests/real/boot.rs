@@ -1,4 +1,4 @@
-//! What is refused, in words, before anything has happened.
+//! Tests of startup checks and their error messages.
 
 use std::path::Path;
 
@@ -28,7 +28,7 @@ fn a_processor_that_is_not_ours_is_named() {
     let mut elsewhere = config(1);
     elsewhere.cpus = vec![0, 1000];
     let said = refusal(elsewhere).to_string();
-    assert!(said.contains("processor 1000"), "{said}");
+    assert!(said.contains("CPU 1000"), "{said}");
 }
 
 #[test]
@@ -61,7 +61,7 @@ fn a_file_system_without_direct_io_is_refused_and_nothing_is_left_on_it() {
     }
     let scratch = scratch();
     let dir = scratch.path().to_str().unwrap();
-    // Mounts of its own, as root of a user namespace of its own: needs no privilege.
+    // Use private user and mount namespaces, so that mounting needs no privileges.
     assert_passed(&alone(
         "boot::a_file_system_without_direct_io_is_refused_and_nothing_is_left_on_it",
         dir,
@@ -76,7 +76,7 @@ fn fatal_says_why_and_ends_the_process_with_a_code_of_its_own() {
     if std::env::var_os(ALONE).is_some() {
         let main = |_| async { shards::fatal("the log cannot be written") };
         shards::run(config(2), main).unwrap().join().unwrap();
-        unreachable!("the process has ended");
+        unreachable!("fatal exits the process");
     }
     let name = "fatal_says_why_and_ends_the_process_with_a_code_of_its_own";
     let output = alone(&format!("boot::{name}"), "", "exec $TEST");

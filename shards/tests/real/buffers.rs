@@ -1,4 +1,4 @@
-//! Buffers that end their life on another shard than they began on.
+//! Tests of buffers that are dropped on a different shard than the one that allocated them.
 
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
@@ -13,7 +13,7 @@ const CREATE: OpenOptions = OpenOptions {
     write: true,
 };
 
-/// A channel to the other shard. The test blocks it while it waits.
+/// Creates a channel to the other shard. Receiving blocks that shard's thread.
 fn pipe<T>() -> (Sender<T>, Arc<Mutex<Receiver<T>>>) {
     let (sender, receiver) = channel();
     (sender, Arc::new(Mutex::new(receiver)))
@@ -48,7 +48,7 @@ fn buffers_written_and_read_are_dropped_on_another_shard() {
                 sender.send(sent).unwrap();
                 sender.send(read).unwrap();
             }
-            // More than wakes the shard to free them; and then it frees the rest.
+            // The dropped buffers exceed the remote-free wakeup threshold. Let the shard free them.
             shards::sleep(std::time::Duration::from_millis(1)).await;
             file.close().await;
         }
@@ -75,7 +75,7 @@ fn a_write_that_nobody_waits_for_keeps_its_buffer() {
                 let buf = filled(65536, round as u8).freeze();
                 let last = buf.bytes();
                 let mut write = Box::pin(file.write(IoClass::Commit, round * 65536, &buf));
-                // In the ring, and then dropped: the other shard has the last reference.
+                // Submit the write and drop its future, so that the other shard holds the last reference.
                 let polled = futures_util::poll!(&mut write);
                 assert!(polled.is_pending());
                 shards::yield_now().await;

@@ -1,4 +1,4 @@
-//! Files and directories.
+//! Tests of file and directory operations.
 
 use std::future::Future;
 use std::io::ErrorKind;
@@ -85,7 +85,7 @@ fn a_read_is_short_only_at_the_end_of_the_file() {
         assert_eq!(read[..], buf[4096..9000]);
         let beyond = file.read(IoClass::ColdRead, 12288, 4096).await.unwrap();
         assert!(beyond.is_empty());
-        // At a block's end too.
+        // The same holds when the file ends on a block boundary.
         file.truncate(8192).await.unwrap();
         let read = file.read(IoClass::ColdRead, 0, 1 << 20).await.unwrap();
         assert_eq!(read[..], buf[..8192]);
@@ -228,10 +228,10 @@ fn a_directory_call_that_is_given_up_is_done_when_its_shard_has_ended() {
         let path = path.clone();
         async move {
             let removed = shards::timeout(std::time::Duration::ZERO, dir::remove_dir_all(&path));
-            assert!(removed.await.is_err(), "it takes longer than no time");
+            assert!(removed.await.is_err(), "the removal outlasts a zero timeout");
         }
     })
     .unwrap();
-    // Its thread would have nobody to answer to, and panic.
+    // Shutdown must wait for the call, or glommio's blocking thread would panic.
     assert!(!doomed.exists());
 }

@@ -1,4 +1,4 @@
-//! A peer that has sent its last byte, and does not read.
+//! Tests of a peer that has shut down its write side and does not read.
 
 use std::time::Duration;
 
@@ -28,8 +28,8 @@ fn a_write_waits_for_room_though_its_peer_has_sent_its_last_byte() {
         });
         let waited = shards::timeout(Duration::from_millis(100), write).await;
         assert!(waited.is_err());
-        // One for the start and one for the timeout; the kernel may find room once or twice.
-        assert!(polls < 10, "{polls} polls without room");
+        // Expect one initial poll and one for the timeout. The kernel may free buffer space once or twice.
+        assert!(polls < 10, "{polls} polls while the socket was full");
     })
     .unwrap();
 }

@@ -1,4 +1,4 @@
-//! The mesh between real threads.
+//! Tests of the mesh between real threads.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -21,8 +21,8 @@ fn attach(ends: &Ends, id: ShardId) -> Mesh<u64, u64> {
     end.unwrap().attach()
 }
 
-/// Every shard asks every other, with fewer credits than it has calls, and answers from tasks that
-/// yield or sleep now and then. A lost wake or credit would hang; a lost or doubled reply fails.
+/// Has every shard call every other, with fewer credits than calls and handlers that sometimes yield or sleep. A lost
+/// wakeup or credit would hang the test, and a lost or duplicate reply would fail it.
 fn all_ask_all(shards: u16, poll: Poll) {
     const ROUNDS: u64 = 40;
     const CALLS: u64 = 50;
@@ -62,7 +62,7 @@ fn all_ask_all(shards: u16, poll: Poll) {
                     shards::sleep(Duration::from_micros(200)).await;
                 }
             }
-            // Stay until all the others are through.
+            // Stay in the mesh until all other shards have finished.
             for to in (0..shards).filter(|to| *to != id.0) {
                 mesh.send(ShardId(to), END).await.await.unwrap();
             }
@@ -97,11 +97,12 @@ fn messages_that_take_long_leave_the_other_tasks_of_their_shard_their_turns() {
             } else {
                 let mut turns = 0;
                 while handled.get() < MESSAGES {
-                    // A turn of its own between messages, or there would be one for them all.
+                    // Count how often this task runs between messages. Without yielding, it would run once for all of
+                    // them.
                     shards::yield_now().await;
                     turns += u64::from(handled.get() > 0);
                 }
-                assert!(turns > MESSAGES / 2, "{turns} turns");
+                assert!(turns > MESSAGES / 2, "this task ran only {turns} times");
             }
             mesh.close();
         }

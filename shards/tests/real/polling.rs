@@ -1,4 +1,4 @@
-//! What an idle shard does, and that others can wake it whatever it does.
+//! Tests of idle behaviour and cross-shard wakeups in each poll mode.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use tailwater_shards::{self as shards, Poll, ShardId, Shutdown};
 
 use super::support::on_polling_shards;
 
-/// Two shards wake each other in turn. A lost wake would hang.
+/// Has two shards wake each other alternately. A lost wakeup would hang the test.
 fn shards_wake_each_other(poll: Poll) {
     const ROUNDS: usize = 300;
     let balls: Arc<Vec<Shutdown>> = Arc::new((0..2 * ROUNDS).map(|_| Shutdown::new()).collect());
@@ -46,7 +46,7 @@ fn a_spinning_shard_sees_wakes() {
     shards_wake_each_other(Poll::Spin);
 }
 
-/// How often this thread has slept.
+/// Returns this thread's number of voluntary context switches.
 fn sleeps() -> u64 {
     let status = std::fs::read_to_string("/proc/thread-self/status").unwrap();
     let line = status
@@ -56,7 +56,7 @@ fn sleeps() -> u64 {
     count.parse().unwrap()
 }
 
-/// Sleeps of an idle shard's thread, over some timers.
+/// Returns how often an idle shard's thread sleeps while waiting for 20 timers.
 fn sleeps_while_idle(poll: Poll) -> u64 {
     let (told, hear) = std::sync::mpsc::channel();
     on_polling_shards(1, poll, move |_| {
@@ -75,8 +75,8 @@ fn sleeps_while_idle(poll: Poll) -> u64 {
 
 #[test]
 fn an_idle_shard_sleeps_when_parking_and_not_when_spinning() {
-    // On a busy machine some timers have passed before the shard gets to sleep, and a page fault
-    // or a lock of the kernel's may put any thread to sleep now and then.
+    // The bounds are loose: on a busy machine some timers expire before the shard sleeps, and a page fault or kernel
+    // lock may put any thread to sleep.
     assert!(sleeps_while_idle(Poll::Park) >= 5);
     assert!(sleeps_while_idle(Poll::Spin) < 5);
 }

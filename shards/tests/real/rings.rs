@@ -1,4 +1,4 @@
-//! What an engine says that needs io_uring and does not get it.
+//! Tests of the errors that io_uring engines report when io_uring is unavailable.
 
 use tailwater_shards::{self as shards, BootError, RunConfig};
 
@@ -34,7 +34,7 @@ fn too_little_locked_memory_is_refused_in_bytes() {
         );
         return;
     }
-    // In a user namespace of its own, root may not raise the limit either.
+    // Inside a user namespace, not even root can raise the hard limit.
     assert_passed(&alone(
         "rings::too_little_locked_memory_is_refused_in_bytes",
         "",

@@ -1,4 +1,4 @@
-//! Sockets over the loopback.
+//! Tests of sockets over loopback.
 
 use std::future::poll_fn;
 use std::io::ErrorKind;
@@ -15,7 +15,7 @@ use super::support::{forbid, on_shards};
 pub(crate) const ANY_PORT: SocketAddr =
     SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
-/// Two ends of a connection on this shard.
+/// Returns both ends of a connection on this shard.
 async fn pair() -> (Stream, Stream) {
     let listener = Listener::bind(ANY_PORT).unwrap();
     let addr = listener.local_addr().unwrap();
@@ -32,7 +32,7 @@ async fn read_exact(stream: &Stream, mut buf: &mut [u8]) {
     }
 }
 
-/// Slices of many sizes, empty ones too, with bytes that tell where they belong.
+/// Returns slices of various sizes, including empty ones, filled with position-dependent bytes.
 fn slices(count: usize) -> Vec<Bytes> {
     let mut next = 0u32;
     (0..count)
@@ -51,7 +51,7 @@ fn slices(count: usize) -> Vec<Bytes> {
 fn a_large_vectored_write_arrives_whole_at_a_slow_reader() {
     on_shards(1, |_| async {
         let (client, server) = pair().await;
-        // More slices than one call takes, and more bytes than the socket's buffers.
+        // Use more slices than one `sendmsg` accepts, and more bytes than the socket buffers hold.
         let sent = slices(3000);
         let expected = sent.concat();
         assert!(expected.len() > 8 << 20);
@@ -80,7 +80,7 @@ fn an_end_that_comes_with_the_last_bytes_is_seen() {
         for _ in 0..20 {
             let (client, server) = pair().await;
             let mut buf = [0; 16];
-            // A read that has waited: from here on the engine is told what comes.
+            // Make one read wait, so that the engine starts watching the socket.
             let first = Bytes::from_static(b"1");
             let (sent, read) = futures_util::join!(
                 async {
@@ -91,7 +91,7 @@ fn an_end_that_comes_with_the_last_bytes_is_seen() {
             );
             sent.unwrap();
             assert_eq!(read.unwrap(), 1);
-            // Both before the shard looks again.
+            // Send the data and the FIN before the shard next polls for I/O.
             let last = Bytes::from_static(b"2");
             client.write_vectored_all(&[last]).await.unwrap();
             client.shutdown().unwrap();
@@ -246,7 +246,7 @@ fn a_port_in_use_is_an_error_and_free_again_after_the_shard_ended() {
             let addr = listener.local_addr().unwrap();
             let taken = Listener::bind(addr).unwrap_err();
             assert_eq!(taken.kind(), ErrorKind::AddrInUse);
-            // Left waiting: the end of the shard must close it.
+            // Leave the accept pending, so that shard shutdown must close the listener.
             shards::spawn("accept", async move { listener.accept().await.map(drop) }).detach();
             shards::yield_now().await;
             sender.send(addr).unwrap();
@@ -279,7 +279,7 @@ fn an_accept_that_is_given_up_loses_no_connection() {
         let addr = listener.local_addr().unwrap();
         for _ in 0..50 {
             let client = shards::spawn("connect", async move { Stream::connect(addr).await });
-            // Given up again and again while the connection comes in.
+            // Cancel the accept repeatedly while the connection arrives.
             let server = loop {
                 let mut accept = Box::pin(listener.accept());
                 if let std::task::Poll::Ready(accepted) = futures_util::poll!(&mut accept) {
@@ -343,7 +343,7 @@ fn more_arrivals_at_once_than_a_ring_has_buffers_are_all_read() {
         let mut ends = Vec::new();
         for index in 0..200 {
             let (client, server) = pair().await;
-            // Around the size of such a buffer.
+            // Use sizes around that of a provided buffer.
             let bytes: Bytes = (0..1950 + index).map(|at| (at * index) as u8).collect();
             let mut got = vec![0; bytes.len()];
             let reader = shards::spawn("reader", async move {
@@ -375,7 +375,7 @@ fn a_buffer_that_comes_with_its_bytes_is_half_full_at_least() {
             });
             shards::yield_now().await;
             write(&client, &vec![7; len]).await.unwrap();
-            // Only a ring has buffers.
+            // Only the uring engine has provided buffers.
             if let Some(came) = reader.await.unwrap() {
                 assert_eq!(came, vec![7; len]);
                 assert!(came.capacity() <= 2 * len, "{} for {len}", came.capacity());
@@ -400,7 +400,7 @@ fn all_bytes_move_where_the_kernel_refuses_a_ring_its_buffers() {
                 poll_fn(|cx| server.poll_received(cx)).await.unwrap()
             });
             write(&client, b"small").await.unwrap();
-            assert_eq!(reader.await.unwrap(), None, "no ring has received it");
+            assert_eq!(reader.await.unwrap(), None, "the receive bypassed io_uring");
         })
         .unwrap();
         small_writes_that_fill_the_socket_arrive_though_the_writer_never_comes_back();

@@ -1,4 +1,4 @@
-//! Memory that outlives the process, where there is a kernel.
+//! Tests of staging memory on a real kernel.
 
 use std::io::ErrorKind;
 use std::os::unix::fs::symlink;
@@ -51,5 +51,5 @@ fn only_files_of_ours_are_read_and_nothing_is_left_of_one_without_room() {
         }
     })
     .unwrap();
-    assert!(!made.exists(), "nothing of it is left");
+    assert!(!made.exists(), "the partial file was removed");
 }

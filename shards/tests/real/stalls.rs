@@ -1,4 +1,4 @@
-//! A poll that holds the loop is counted and named; one that waits is not.
+//! Tests of stall detection: a poll that blocks the event loop is counted and logged, and a waiting task is not.
 
 use std::io::{self, Write};
 use std::sync::{Arc, Mutex};
@@ -8,7 +8,7 @@ use tailwater_shards::{self as shards, Counter};
 
 use super::support::on_shards;
 
-/// Keeps what a shard logs.
+/// A writer that captures a shard's log output.
 #[derive(Clone, Default)]
 struct Said(Arc<Mutex<Vec<u8>>>);
 
@@ -28,8 +28,7 @@ impl Write for Said {
     }
 }
 
-/// Runs `task` by the name `name` on a shard of its own: how many stalls were counted, what was
-/// logged.
+/// Runs `task` under the name `name` on a new shard. Returns the stall count and the log output.
 fn stalls_of<F>(name: &'static str, task: fn() -> F) -> (u64, String)
 where
     F: Future<Output = ()> + 'static,
@@ -63,7 +62,7 @@ fn hold_the_loop(duration: Duration) {
 
 #[test]
 fn a_poll_that_holds_the_loop_is_counted_and_its_task_named_with_the_time() {
-    // Subscribers of the tests beside this one come and go, which may cost this one's a line.
+    // Retry, because concurrent tests install and remove subscribers, which can drop a log line here.
     let line = (0..20).find_map(|_| {
         let (counted, said) = stalls_of("hog", || async {
             shards::yield_now().await;
@@ -73,8 +72,8 @@ fn a_poll_that_holds_the_loop_is_counted_and_its_task_named_with_the_time() {
         let line = said.lines().find(|line| line.contains("task=\"hog\""));
         line.map(str::to_owned)
     });
-    let line = line.expect("it is named");
-    let held = line.split("held_ms=").nth(1).unwrap();
+    let line = line.expect("the log names the task");
+    let held = line.split("stall_ms=").nth(1).unwrap();
     let held: f64 = held.split(' ').next().unwrap().parse().unwrap();
     assert!(held >= 30.0, "{line}");
     assert!(line.contains("WARN") && line.contains("shard=0"), "{line}");
@@ -95,8 +94,7 @@ fn of_stalls_without_end_twenty_a_second_are_logged_and_all_counted() {
 
 #[test]
 fn a_task_that_waits_holds_nothing() {
-    // Another process may take the processor in the middle of any poll, which does hold the loop.
-    // It does not do so each time.
+    // Preemption by another process during a poll counts as a stall. Retry, because that does not happen every time.
     let quiet = (0..20).any(|_| {
         let (counted, said) = stalls_of("waits", || async {
             for _ in 0..3 {

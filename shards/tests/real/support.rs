@@ -1,4 +1,4 @@
-//! Starting shards for a test.
+//! Helpers that start shards for tests.
 
 use std::future::Future;
 use std::path::Path;
@@ -7,7 +7,7 @@ use std::process::{Command, Output};
 use tailwater_shards::{self as shards, DmaBuf, Poll, RunConfig, ShardId, ShardPanicked};
 use tempfile::TempDir;
 
-/// `count` shards, on as many processors as there are.
+/// Returns a configuration with `count` shards, spread over the available CPUs.
 pub(crate) fn config(count: usize) -> RunConfig {
     let usable = shards::usable_cpus().unwrap();
     let mut config = RunConfig::new(usable.into_iter().cycle().take(count).collect());
@@ -15,7 +15,7 @@ pub(crate) fn config(count: usize) -> RunConfig {
     config
 }
 
-/// Runs `main` on each of `count` parked shards, to its end.
+/// Runs `main` to completion on each of `count` parking shards.
 pub(crate) fn on_shards<F, Fut>(count: usize, main: F) -> Result<(), ShardPanicked>
 where
     F: Fn(ShardId) -> Fut + Send + Sync + Clone + 'static,
@@ -24,7 +24,7 @@ where
     shards::run(config(count), main).unwrap().join()
 }
 
-/// As [`on_shards`], with files in `dir`.
+/// Like [`on_shards`], with `dir` as a probe directory.
 pub(crate) fn on_shards_with_files<F, Fut>(
     count: usize,
     dir: &Path,
@@ -39,7 +39,7 @@ where
     shards::run(config, main).unwrap().join()
 }
 
-/// As [`on_shards`], polling as told.
+/// Like [`on_shards`], with the given poll mode.
 pub(crate) fn on_polling_shards<F, Fut>(
     count: usize,
     poll: Poll,
@@ -54,12 +54,12 @@ where
     shards::run(config, main).unwrap().join()
 }
 
-/// A directory on the disk that the build is on: it has direct I/O.
+/// Creates a temporary directory on the build's disk, which supports direct I/O.
 pub(crate) fn scratch() -> TempDir {
     tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
 }
 
-/// `len` bytes that differ from block to block.
+/// Returns a buffer of `len` bytes that differ from block to block.
 pub(crate) fn filled(len: usize, seed: u8) -> DmaBuf {
     let mut buf = DmaBuf::zeroed(len);
     for (index, byte) in buf.iter_mut().enumerate() {
@@ -70,20 +70,19 @@ pub(crate) fn filled(len: usize, seed: u8) -> DmaBuf {
     buf
 }
 
-/// Whether there is nothing in the directory.
+/// Returns whether the directory is empty.
 pub(crate) fn is_empty(dir: &Path) -> bool {
     std::fs::read_dir(dir).unwrap().next().is_none()
 }
 
-/// Answers io_uring_setup with `errno` on this thread and those it starts, as a container's
-/// seccomp profile does.
+/// Makes `io_uring_setup` fail with `errno` on this thread and its children, as a container's seccomp profile does.
 pub(crate) fn forbid_io_uring(errno: i32) {
     forbid(libc::SYS_io_uring_setup, None, errno);
 }
 
-/// The same for any system call, or only where it has that second argument.
+/// Makes system call `call` fail with `errno`. If `second` is given, only calls with that second argument fail.
 pub(crate) fn forbid(call: libc::c_long, second: Option<u32>, errno: i32) {
-    // Where the kernel shows a filter the lower half of it.
+    // The offset of the second argument's low 32 bits in `seccomp_data`.
     const SECOND_AT: u32 = 24;
     let statement = |code: u32, value: u32| libc::sock_filter {
         code: code as u16,
@@ -111,7 +110,7 @@ pub(crate) fn forbid(call: libc::c_long, second: Option<u32>, errno: i32) {
         len: program.len() as u16,
         filter: program.as_mut_ptr(),
     };
-    // SAFETY: takes no pointer.
+    // SAFETY: the call takes no pointers.
     let done = unsafe { libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) };
     assert_eq!(done, 0);
     // SAFETY: `program` points at the statements above, which the call copies.
@@ -119,10 +118,11 @@ pub(crate) fn forbid(call: libc::c_long, second: Option<u32>, errno: i32) {
     assert_eq!(done, 0);
 }
 
-/// Set for a copy of a test that runs in a process of its own: its argument.
+/// The environment variable that is set when a test reruns itself in a child process. Its value is the argument.
 pub(crate) const ALONE: &str = "TAILWATER_TEST_ALONE";
 
-/// Runs the test `name`, which says its module, again, alone, by the shell line `script`, in which `$TEST` stands for it.
+/// Reruns the test `name` (including its module) in a child process, using the shell command `script`, in which `$TEST`
+/// stands for the test's command line.
 pub(crate) fn alone(name: &str, argument: &str, script: &str) -> Output {
     let test = std::env::current_exe().unwrap();
     let test = format!("'{}' --exact real::{name} --nocapture", test.display());
@@ -133,7 +133,7 @@ pub(crate) fn alone(name: &str, argument: &str, script: &str) -> Output {
         .unwrap()
 }
 
-/// That the copy ran, and passed.
+/// Asserts that the child process ran one test and that it passed.
 #[track_caller]
 pub(crate) fn assert_passed(output: &Output) {
     let said = String::from_utf8_lossy(&output.stdout);

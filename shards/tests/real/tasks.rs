@@ -1,4 +1,4 @@
-//! Tasks, timers and what goes across shards.
+//! Tests of tasks, timers and cross-shard signals.
 
 use std::cell::Cell;
 use std::net::SocketAddr;

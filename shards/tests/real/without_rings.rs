@@ -1,15 +1,15 @@
-//! A start where io_uring is refused, or too little memory may be locked for it.
+//! Tests of startup when io_uring is blocked or the locked memory limit is too low for it.
 
 use tailwater_shards::{self as shards, BootError, Engine, RunConfig};
 
 use super::support::{ALONE, alone, assert_passed, config, forbid_io_uring};
 
-/// Starts shards when nobody chooses an engine: they run without io_uring, and say why.
+/// Asserts that automatic engine selection falls back to epoll and reports the expected reason.
 fn assert_passed_over(mut config: RunConfig, is_why: fn(&BootError) -> bool) {
     config.engine = None;
     let running = shards::run(config, |_| async {}).unwrap();
     assert_eq!(running.engine(), Engine::Epoll);
-    let why = running.passed_over().expect("another engine is better");
+    let why = running.passed_over().expect("a fallback reason is reported");
     assert!(is_why(why), "{why}");
     running.join().unwrap();
 }
@@ -37,7 +37,7 @@ fn too_little_locked_memory_is_no_reason_not_to_start() {
         });
         return;
     }
-    // In a user namespace of its own, root may not raise the limit either.
+    // Inside a user namespace, not even root can raise the hard limit.
     assert_passed(&alone(
         "without_rings::too_little_locked_memory_is_no_reason_not_to_start",
         "",

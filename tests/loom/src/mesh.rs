@@ -1,4 +1,4 @@
-//! The files of the mesh, on loom's primitives, and the models of them.
+//! The mesh's source files compiled against loom's primitives, and their models.
 
 #[path = "../../../shards/src/mesh/cache_line.rs"]
 mod cache_line;

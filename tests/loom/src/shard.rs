@@ -1,4 +1,4 @@
-//! What the mesh asks of a shard, on one loom thread: who am I, and run this task.
+//! A minimal shard on one loom thread, with just what the mesh needs: a shard id and task spawning.
 
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
@@ -7,7 +7,7 @@ use std::pin::{Pin, pin};
 use std::task::Poll as Polled;
 use std::time::Duration;
 
-/// As `tailwater_shards::ShardId`.
+/// A stand-in for `tailwater_shards::ShardId`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct ShardId(pub u16);
 
@@ -17,7 +17,7 @@ impl std::fmt::Display for ShardId {
     }
 }
 
-/// As `tailwater_shards::Poll`.
+/// A stand-in for `tailwater_shards::PollMode`.
 #[derive(Clone, Copy)]
 pub(crate) enum Poll {
     Park,
@@ -27,12 +27,12 @@ pub(crate) enum Poll {
 
 pub(crate) type Instant = Duration;
 
-/// There is no time in a model.
+/// Returns a constant, because time does not pass in a model.
 pub(crate) fn now() -> Instant {
     Duration::ZERO
 }
 
-/// Dropping it does not cancel: tasks end with their shard.
+/// A task handle. Dropping it does not cancel the task, which ends with its shard.
 pub(crate) struct Task<T>(PhantomData<T>);
 
 impl<T> Task<T> {
@@ -59,7 +59,7 @@ pub(crate) fn spawn<T: 'static>(
     Task(PhantomData)
 }
 
-/// Runs `main` and what it spawns until `main` ends; the tasks still there are dropped then.
+/// Runs `main` and the tasks that it spawns until `main` completes, then drops the remaining tasks.
 pub(crate) fn run_shard<T>(id: ShardId, main: impl Future<Output = T>) -> T {
     SHARD.with(|shard| shard.set(Some(id)));
     let mut main = pin!(main);
@@ -79,17 +79,17 @@ pub(crate) fn run_shard<T>(id: ShardId, main: impl Future<Output = T>) -> T {
 }
 
 pub(crate) mod task {
-    //! As `tailwater_shards::task`, as far as the mesh names it.
+    //! Stand-ins for the parts of `tailwater_shards::task` that the mesh uses.
 
     use std::any::Any;
     use std::task::Context;
 
-    /// A handler's panic is a failed model.
+    /// Rethrows a handler's panic, which fails the model.
     pub(crate) fn caught(_task: &'static str, payload: Box<dyn Any + Send>) -> Box<dyn Any> {
         std::panic::resume_unwind(payload)
     }
 
-    /// The models are of sleep and wake.
+    /// Always parks, because the models check sleeping and waking.
     pub(crate) fn idle_poll() -> super::Poll {
         super::Poll::Park
     }
@@ -98,7 +98,7 @@ pub(crate) mod task {
         true
     }
 
-    /// Nobody adds up the work of a model.
+    /// Does nothing, because models do not track busy time.
     pub(crate) fn looked_on() {}
 
     pub(crate) fn wake_after_io(cx: &mut Context<'_>) {

@@ -1,15 +1,15 @@
-//! The memory barriers by which glommio's threads wake each other (`membarrier`).
+//! Early registration for `membarrier`, which glommio's threads use to wake each other.
 //!
-//! A process registers for them once. glommio does it when its first executor parks; by then there
-//! are several threads, and the kernel makes them wait for a grace period, some 5 to 15 ms of a
-//! start. With one thread it waits for nothing, and a second registration costs nothing.
+//! glommio registers when its first executor parks. By then the process has several threads, so the kernel waits for an
+//! RCU grace period, which adds 5 to 15 ms to startup. Registering while single-threaded needs no wait, and the second
+//! registration is then free.
 
 use std::ffi::c_long;
 
-/// Registers the process, which should have one thread still. Without membarrier glommio has a way
-/// of its own, so a failure is no matter.
+/// Registers the process, ideally while it is still single-threaded. Failure is harmless, because glommio has a
+/// fallback.
 pub(crate) fn register() {
-    // SAFETY: it takes two numbers and no memory, and may be called at any time.
+    // SAFETY: the call takes two integers, accesses no memory, and may be made at any time.
     let outcome: c_long = unsafe {
         libc::syscall(
             libc::SYS_membarrier,
@@ -18,6 +18,6 @@ pub(crate) fn register() {
         )
     };
     if outcome < 0 {
-        tracing::debug!("the kernel registers nobody for memory barriers");
+        tracing::debug!("membarrier registration failed");
     }
 }

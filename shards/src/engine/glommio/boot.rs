@@ -1,4 +1,4 @@
-//! A shard's thread as a glommio executor.
+//! Runs a glommio executor on a shard's thread.
 
 use std::io;
 use std::path::PathBuf;
@@ -16,18 +16,18 @@ use crate::engine::probe::{self, ProbeFile};
 use crate::engine::threads::{Main, ShardThread, ThreadEngine};
 use crate::task::CatchPanic;
 
-/// Memory registered with each ring, for reads of small sizes; larger ones come from the
-/// allocator, as all writes do. The least that glommio takes.
+/// Memory registered with each io_uring, for small reads. Larger reads and all writes use heap buffers. This is
+/// glommio's minimum.
 const IO_MEMORY_BYTES: usize = 64 << 10;
 
-/// Longer than any process lives, and within what the clock can add.
+/// A duration longer than any process lives that does not overflow the clock.
 const SPIN_FOREVER: Duration = Duration::from_secs(u32::MAX as u64);
 
-/// See [`ThreadEngine`].
+/// The [`ThreadEngine`] for glommio.
 pub(crate) enum Glommio {}
 
 impl ThreadEngine for Glommio {
-    /// One on each device.
+    /// One probe file per device.
     type Prepared = Vec<ProbeFile>;
 
     fn prepare(cfg: &RunConfig) -> Result<Vec<ProbeFile>, BootError> {
@@ -58,7 +58,7 @@ impl ThreadEngine for Glommio {
         let figures = thread.figures.clone();
         let context = ShardContext::new(thread.id, thread.shard_count, engine, figures);
         let _entered = context::enter(context);
-        // Should a panic come out of it, the kernel may still write to buffers that it owns.
+        // Leak the executor on a panic, because the kernel may still write to its buffers.
         let executor = std::mem::ManuallyDrop::new(executor);
         let paths = prepared.iter().map(ProbeFile::path).collect();
         let result = executor.run(run(thread, shard.clone(), paths, main));
@@ -71,7 +71,7 @@ impl ThreadEngine for Glommio {
     }
 }
 
-/// The root of a shard's executor.
+/// Runs the root task of a shard's executor.
 async fn run(
     thread: &ShardThread,
     shard: Shard,
@@ -87,7 +87,7 @@ async fn run(
             }
         }
     }
-    // Blocks the executor, which has nothing else to do yet.
+    // This blocks the executor, which has nothing else to do yet.
     if !thread.stands() {
         return Ok(());
     }
@@ -101,8 +101,8 @@ async fn run(
 }
 
 fn make_executor(cpu: usize, poll: Poll) -> io::Result<LocalExecutor> {
-    // `Placement::Fixed` reads the machine's topology from /sys, of which a container may show
-    // only a part. A fence of one processor pins as well and reads nothing.
+    // `Placement::Fixed` reads the CPU topology from /sys, which a container may expose only in part. `Fenced` with one
+    // CPU also pins the thread, and reads nothing.
     let place = CpuLocation {
         cpu,
         core: 0,

@@ -1,4 +1,4 @@
-//! Files by glommio's `DmaFile`: O_DIRECT, through the ring.
+//! Files on glommio's `DmaFile`: O_DIRECT through io_uring.
 
 use std::fmt;
 use std::io;
@@ -39,7 +39,7 @@ impl File {
     }
 
     pub(crate) fn descriptor(&self) -> Descriptor<'_> {
-        // SAFETY: the descriptor is open as long as `self.file` is there, which `self` borrows.
+        // SAFETY: the descriptor stays open while `self.file` exists, and the result borrows `self`.
         Descriptor(unsafe { BorrowedFd::borrow_raw(self.file.as_raw_fd()) })
     }
 
@@ -58,7 +58,7 @@ impl File {
         Ok(synced?)
     }
 
-    /// Two operations one after the other: glommio has neither links nor flags for a write.
+    /// Writes and then syncs. glommio supports neither linked operations nor per-write flags.
     pub(crate) async fn write_durable(
         &self,
         pos: u64,
@@ -83,13 +83,13 @@ impl File {
 
     pub(crate) async fn close(self) {
         if let Err(error) = self.file.close_rc().await {
-            // All that matters was synced before; the descriptor is gone either way.
+            // Important data was synced earlier, and the descriptor is released either way.
             tracing::warn!(%error, "closing a file failed");
         }
     }
 }
 
-/// The bytes of a read, lent out without a copy.
+/// The result of a read, shared without copying.
 struct ReadBytes {
     data: NonNull<[u8]>,
     /// Some until dropped.
@@ -97,8 +97,8 @@ struct ReadBytes {
     home: HomeRef,
 }
 
-// SAFETY: `data` is memory that nobody writes any more, which `result` keeps alive. `result`
-// itself is touched by `drop` only, which hands it home from elsewhere.
+// SAFETY: `data` is immutable memory that `result` keeps alive. `result` itself is used only by `drop`, which sends it
+// to the owning shard.
 unsafe impl Send for ReadBytes {}
 
 impl ReadBytes {
@@ -118,8 +118,8 @@ impl ReadBytes {
 
 impl AsRef<[u8]> for ReadBytes {
     fn as_ref(&self) -> &[u8] {
-        // SAFETY: `data` points into the buffer that `self.result` holds; the kernel is done
-        // with it and nobody else can write to it.
+        // SAFETY: `data` points into the buffer held by `self.result`. The read has completed, and nothing else can
+        // write to the buffer.
         unsafe { self.data.as_ref() }
     }
 }

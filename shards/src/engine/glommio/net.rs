@@ -1,8 +1,8 @@
-//! TCP sockets by glommio, with vectored writes of our own.
+//! TCP sockets on glommio, with added vectored writes.
 //!
-//! Reads and waits for readiness are glommio's; data is sent by `sendmsg` on the descriptor,
-//! which glommio lacks. Invariant: the `RefCell` around its stream is borrowed within one poll
-//! only, so that a read and a write may be in progress at once (it keeps a source for each).
+//! Reads and readiness waits use glommio. Writes call `sendmsg` on the descriptor, because glommio lacks it. Invariant:
+//! the `RefCell` around the stream is borrowed only within one poll, so a read and a write may be in progress at once
+//! (glommio keeps a source for each).
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -24,21 +24,22 @@ use crate::engine::sockets::{self, Descriptor};
 use crate::sync::Notify;
 use crate::task::{CatchPanic, TaskPanicked};
 
-/// What is sent by the call that waits for room: small, as it is outside the vectored path.
+/// The maximum bytes passed to the glommio write that waits for buffer space. Small, because that write is not
+/// vectored.
 const WAITING_PIECE_BYTES: usize = 4096;
 
-/// Sockets that have been accepted and wait to be asked for; then the kernel's backlog fills.
+/// The maximum number of accepted sockets queued for `accept`. Further connections wait in the kernel's backlog.
 const ACCEPTED_MAX: usize = 16;
 
 pub(crate) struct Listener {
     local: SocketAddr,
     accepted: Rc<AcceptedQueue>,
-    /// Accepts while the listener is there.
+    /// The task that accepts connections while the listener exists.
     _acceptor: TaskHandle<Result<(), TaskPanicked>>,
 }
 
-/// Between the acceptor and those who call `accept`. An accept that is cancelled in the ring
-/// may succeed all the same, and its socket would be lost; so none is before the end.
+/// The queue between the acceptor task and callers of `accept`. A cancelled io_uring accept may still succeed and leak
+/// its socket, so accepts are never cancelled before the listener is dropped.
 #[derive(Default)]
 struct AcceptedQueue {
     queue: RefCell<VecDeque<io::Result<Accepted>>>,
@@ -48,10 +49,9 @@ struct AcceptedQueue {
 
 impl Listener {
     pub(crate) fn bind(addr: SocketAddr) -> io::Result<Listener> {
-        // Not by glommio, which sets SO_REUSEPORT.
+        // glommio's own bind is not used, because it sets SO_REUSEPORT.
         let (socket, local) = sockets::listen(addr, SocketFlags::empty())?;
-        // SAFETY: the descriptor is a listening TCP socket, and ours alone until it is given
-        // away here.
+        // SAFETY: the descriptor is a listening TCP socket, and its ownership is transferred here.
         let listener = unsafe { TcpListener::from_raw_fd(socket.into_raw_fd()) };
         let accepted = Rc::new(AcceptedQueue::default());
         let acceptor = accept_all(listener, Rc::clone(&accepted));
@@ -79,7 +79,7 @@ impl Listener {
     }
 }
 
-/// Accepts for as long as it is polled; an error waits to be taken like a socket.
+/// Accepts connections in a loop. Errors are queued like sockets.
 async fn accept_all(listener: TcpListener, accepted: Rc<AcceptedQueue>) {
     loop {
         while accepted.queue.borrow().len() >= ACCEPTED_MAX {
@@ -89,7 +89,7 @@ async fn accept_all(listener: TcpListener, accepted: Rc<AcceptedQueue>) {
         let failed = next.is_err();
         accepted.queue.borrow_mut().push_back(next);
         accepted.filled.notify_one();
-        // An error that lasts (no descriptors left) is told once for each call of `accept`.
+        // Report a persistent error, such as EMFILE, only once per call of `accept`.
         while failed && !accepted.queue.borrow().is_empty() {
             accepted.emptied.notified().await;
         }
@@ -98,7 +98,7 @@ async fn accept_all(listener: TcpListener, accepted: Rc<AcceptedQueue>) {
 
 async fn accept_one(listener: &TcpListener) -> io::Result<Accepted> {
     let accepted = listener.shared_accept().await?;
-    // It neither closes what is dropped nor gives its descriptor away; bound it does both.
+    // glommio's accepted socket neither closes on drop nor exposes its descriptor until it is bound to an executor.
     let bound = accepted.bind_to_executor();
     // SAFETY: `bound` holds the descriptor open until the end of this function.
     let fd = unsafe { BorrowedFd::borrow_raw(bound.as_raw_fd()) };
@@ -117,8 +117,7 @@ impl Accepted {
 
     pub(crate) fn into_stream(self) -> io::Result<Stream> {
         sockopt::set_tcp_nodelay(&self.socket, true)?;
-        // SAFETY: the descriptor is a connected TCP socket, and ours alone until it is given
-        // away here.
+        // SAFETY: the descriptor is a connected TCP socket, and its ownership is transferred here.
         let stream = unsafe { TcpStream::from_raw_fd(self.socket.into_raw_fd()) };
         Ok(Stream::new(stream))
     }
@@ -166,8 +165,8 @@ impl Stream {
             self.descriptor().send(bufs),
             bufs.iter().find(|buf| !buf.is_empty()),
         ) {
-            // What waits is only whether there is room: nothing is sent before it is polled
-            // again, so what comes then need not lie where it lay.
+            // A pending write only waits for writability and sends nothing until polled again, so the next call may
+            // pass different buffers.
             (Err(Errno::AGAIN), Some(piece)) => {
                 let piece = &piece[..piece.len().min(WAITING_PIECE_BYTES)];
                 Pin::new(&mut *self.stream.borrow_mut()).poll_write(cx, piece)
@@ -183,8 +182,8 @@ impl Stream {
 
 impl Drop for Stream {
     fn drop(&mut self) {
-        // A poll in the ring still holds the socket when the descriptor is closed; the peer
-        // need not wait for it. Fails when the peer was first.
+        // A pending io_uring poll keeps the socket alive after the descriptor is closed. Shut it down so that the peer
+        // does not have to wait. This fails if the peer closed first.
         drop(self.shutdown());
     }
 }

@@ -1,15 +1,15 @@
 //! Wakers that may be cloned, woken and dropped on any thread.
 //!
-//! glommio's own may not: one that is dropped elsewhere touches its task after it has given up
-//! its reference to it, and a task has room for 32,767 of them. So the future of each task
-//! gets a waker of ours, which holds the glommio waker and uses it on the home thread only; a
-//! wake from elsewhere goes into the shard's inbox, and the hub (one task a shard) passes it on.
+//! glommio's wakers are not safe for this: one dropped on another thread accesses its task after releasing its
+//! reference, and a task supports at most 32,767 of them. So each task's future gets our own waker, which wraps
+//! glommio's and uses it only on the owning thread. A wakeup from another thread goes into the shard's inbox, and one
+//! forwarding task per shard passes it on.
 //!
 //! Invariants:
-//! - a [`TaskWaker`]'s inner waker is touched on its home thread only, and is gone before the
-//!   future that put it there is;
-//! - a wake from elsewhere is in the inbox until the hub has seen it; the hub is woken when the
-//!   inbox stops being empty.
+//! - A [`TaskWaker`]'s inner waker is accessed only on the owning thread, and is dropped before the future that stored
+//!   it.
+//! - A remote wakeup stays in the inbox until the forwarding task has seen it. That task is woken when the inbox
+//!   becomes non-empty.
 
 use std::cell::{RefCell, UnsafeCell};
 use std::future::Future;
@@ -22,7 +22,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use crate::engine::here::ThreadMark;
 use crate::engine::stall::StallWatch;
 
-/// Where wakes from other threads arrive.
+/// A shard's receiver for wakeups from other threads.
 pub(super) struct Hub {
     home: ThreadMark,
     inbox: Mutex<Inbox>,
@@ -30,14 +30,14 @@ pub(super) struct Hub {
 
 #[derive(Default)]
 struct Inbox {
-    /// Bounded by the number of tasks: each is here at most once.
+    /// Bounded by the number of tasks: each appears at most once.
     woken: Vec<Arc<TaskWaker>>,
-    /// glommio's waker of the hub task; None before it runs and after the shard has ended.
+    /// glommio's waker for the forwarding task. `None` before its first poll and after the shard exits.
     hub: Option<Waker>,
 }
 
 impl Hub {
-    /// For the shard on this thread.
+    /// Creates the receiver for the shard on this thread.
     pub(super) fn here() -> Arc<Hub> {
         Arc::new(Hub {
             home: ThreadMark::of_this_thread(),
@@ -46,7 +46,7 @@ impl Hub {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inbox> {
-        // Nothing under the lock leaves the inbox half changed.
+        // Poisoning is harmless: no critical section leaves the inbox inconsistent.
         self.inbox.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -55,7 +55,7 @@ impl Hub {
         let was_empty = inbox.woken.is_empty();
         inbox.woken.push(task);
         if was_empty && let Some(hub) = &inbox.hub {
-            // By reference and under the lock: the last reference is never dropped here.
+            // Wake by reference under the lock, so that the last reference is never dropped on this thread.
             hub.wake_by_ref();
         }
     }
@@ -64,22 +64,22 @@ impl Hub {
 /// The waker of one task.
 pub(super) struct TaskWaker {
     hub: Arc<Hub>,
-    /// Whether it is in the inbox.
+    /// Whether this waker is in the inbox.
     queued: AtomicBool,
     state: UnsafeCell<Wakes>,
 }
 
 #[derive(Default)]
 struct Wakes {
-    /// glommio's, while the task's future is there and has been polled.
+    /// glommio's waker. Set from the first poll until the task's future is dropped.
     inner: Option<Waker>,
-    /// The shard ends: the future is to be dropped at the next poll.
+    /// Set at shard shutdown, to drop the future at its next poll.
     cancelled: bool,
 }
 
-// SAFETY: `state` is reached only through `with_state`, which checks that it runs on the home
-// thread. When the last reference is dropped elsewhere, `state.inner` is None: `WithWaker`, which
-// puts it there, holds a reference and takes it out when it is dropped at home.
+// SAFETY: `state` is accessed only through `with_state`, which asserts that it runs on the owning thread. If the last
+// reference is dropped on another thread, `state.inner` is `None`: `WithWaker` sets it, holds a reference, and clears
+// it when dropped on the owning thread.
 unsafe impl Send for TaskWaker {}
 // SAFETY: as for Send.
 unsafe impl Sync for TaskWaker {}
@@ -89,18 +89,17 @@ impl TaskWaker {
         self.hub.home.is_here()
     }
 
-    /// `f` must not wake, poll or drop anything that comes back here.
+    /// Runs `f` on the state. `f` must not wake, poll or drop anything that would reenter this function.
     fn with_state<R>(&self, f: impl FnOnce(&mut Wakes) -> R) -> R {
-        assert!(self.is_home(), "a task's state stays on its thread");
-        // SAFETY: only the home thread gets here, and `f` does not come back here, so this is
-        // the only reference.
+        assert!(self.is_home(), "task state must be accessed on its owning thread");
+        // SAFETY: only the owning thread gets here, and `f` does not reenter, so this is the only reference.
         let state = unsafe { &mut *self.state.get() };
         f(state)
     }
 
-    /// Passes a wake on to glommio.
+    /// Forwards a wakeup to glommio.
     fn wake_at_home(&self) {
-        // The clone keeps the waker alive whatever waking does to this task.
+        // The clone keeps the waker alive even if waking drops this task.
         let inner = self.with_state(|state| state.inner.clone());
         if let Some(inner) = inner {
             inner.wake();
@@ -122,7 +121,7 @@ impl Wake for TaskWaker {
     }
 }
 
-/// The live tasks of a shard. Clones are the same table.
+/// The table of a shard's live tasks. Clones share the table.
 #[derive(Clone)]
 pub(super) struct Tasks {
     hub: Arc<Hub>,
@@ -145,12 +144,12 @@ impl Tasks {
         }
     }
 
-    /// The poll that is being made has found nothing to do.
+    /// Marks the current task poll as idle, so that it does not count as busy time.
     pub(super) fn looked_on(&self) {
         self.watch.looked_on();
     }
 
-    /// The hub: passes on what other threads wake. Never ends.
+    /// Returns the task that forwards wakeups from other threads. It never completes.
     pub(super) fn serve(&self) -> impl Future<Output = ()> + 'static {
         let hub = Arc::clone(&self.hub);
         let mut batch = Vec::new();
@@ -158,7 +157,7 @@ impl Tasks {
             let old = {
                 let mut inbox = hub.lock();
                 std::mem::swap(&mut batch, &mut inbox.woken);
-                // Kept as it is when it is the same one: it is, from the second time on.
+                // Keep the stored waker if it is unchanged, as it is after the first poll.
                 match &inbox.hub {
                     Some(known) if known.will_wake(cx.waker()) => None,
                     _ => inbox.hub.replace(cx.waker().clone()),
@@ -166,7 +165,7 @@ impl Tasks {
             };
             drop(old);
             for task in batch.drain(..) {
-                // Before the wake: what is woken from elsewhere after this comes again.
+                // Clear the flag before waking, so that a later remote wakeup queues the task again.
                 task.queued.store(false, Ordering::Release);
                 task.wake_at_home();
             }
@@ -174,7 +173,7 @@ impl Tasks {
         })
     }
 
-    /// Tells every task to drop its future, and says how many there are.
+    /// Makes every task drop its future at its next poll. Returns the number of live tasks.
     pub(super) fn cancel_all(&self) -> usize {
         let live: Vec<_> = self.table.borrow().live.iter().flatten().cloned().collect();
         for task in &live {
@@ -184,7 +183,7 @@ impl Tasks {
         live.len()
     }
 
-    /// Forgets the hub's waker. Wakes from elsewhere come to nothing from here on.
+    /// Drops the forwarding task's waker. Later remote wakeups have no effect.
     pub(super) fn close(&self) {
         let (hub, woken) = {
             let mut inbox = self.hub.lock();
@@ -215,7 +214,7 @@ impl Tasks {
     }
 }
 
-/// A future polled with a waker of ours, and watched for holding the loop.
+/// A future that is polled with a thread-safe waker and monitored for stalls.
 pub(super) struct WithWaker<F> {
     name: &'static str,
     future: Option<F>,
@@ -227,7 +226,7 @@ pub(super) struct WithWaker<F> {
 /// A task's entry in the table.
 struct TableEntry {
     tasks: Tasks,
-    /// None when it has left.
+    /// `None` once removed from the table.
     index: Option<usize>,
 }
 
@@ -258,7 +257,7 @@ impl<F> WithWaker<F> {
         }
     }
 
-    /// The future is gone, or about to go: nothing is left to wake.
+    /// Drops the task's waker and table entry, because its future is being dropped.
     fn let_go(task: &TaskWaker, place: &mut TableEntry) {
         let inner = task.with_state(|state| state.inner.take());
         drop(inner);
@@ -273,7 +272,7 @@ impl<F: Future> Future for WithWaker<F> {
         // SAFETY: `future` is structurally pinned: it is dropped in place by `Pin::set`, never
         // moved. The other fields are never pinned.
         let this = unsafe { self.get_unchecked_mut() };
-        // SAFETY: `this.future` lies inside the pinned `self`, see above.
+        // SAFETY: `this.future` is a structurally pinned field of the pinned `self`.
         let mut slot = unsafe { Pin::new_unchecked(&mut this.future) };
         let (cancelled, old) = this.task.with_state(|state| match &state.inner {
             Some(inner) if inner.will_wake(cx.waker()) => (state.cancelled, None),
@@ -288,7 +287,7 @@ impl<F: Future> Future for WithWaker<F> {
         let future = slot
             .as_mut()
             .as_pin_mut()
-            .expect("not polled after its end");
+            .expect("polled after completion");
         let cx = &mut Context::from_waker(&this.waker);
         let watch = &this.place.tasks.watch;
         let mut polled = Poll::Pending;
@@ -304,8 +303,7 @@ impl<F: Future> Future for WithWaker<F> {
 
 impl<F> Drop for WithWaker<F> {
     fn drop(&mut self) {
-        // SAFETY: `self` is about to go and is not used after; a pinned value may be dropped in
-        // place, which is what `set` does.
+        // SAFETY: `self` is not used after `drop`, and `set` drops the pinned value in place.
         let mut slot = unsafe { Pin::new_unchecked(&mut self.future) };
         slot.set(None);
         Self::let_go(&self.task, &mut self.place);

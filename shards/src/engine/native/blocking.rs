@@ -1,8 +1,8 @@
-//! The thread for calls that would hold up the loop: names, lengths, and closing files (the last
-//! close of a file without a name frees its blocks).
+//! A helper thread for calls that would block the event loop: directory operations, resizing files, and closing files
+//! (the last close of an unlinked file frees its blocks).
 //!
-//! Invariants: the calls of one shard run in order. A call runs also when nobody waits for it any
-//! more. The thread is started by the first call, and runs on any processor of the process.
+//! Invariants: a shard's calls run in order, and still run if their future is dropped. The thread starts on the first
+//! call and may run on any of the process's CPUs.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -17,26 +17,26 @@ use rustix::thread::CpuSet;
 
 use crate::context;
 
-/// How long the end of a shard waits for calls that were given up.
+/// The maximum time that shard shutdown waits for abandoned calls.
 const END_MAX: Duration = Duration::from_millis(100);
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// See the module.
+/// A shard's helper thread for blocking calls.
 pub(crate) struct Blocking {
-    /// What the process may run on; the shard itself is pinned.
+    /// The process's CPU set. Only the shard's own thread is pinned.
     cpus: CpuSet,
     state: RefCell<Helper>,
 }
 
 enum Helper {
     Idle,
-    /// Bounded by what calls: a task has one call under way, and a file is closed once.
+    /// The queue is bounded by its callers: a task has one call in flight, and a file is closed once.
     Started(Sender<Job>),
     Ended,
 }
 
-/// Where a call's result is put.
+/// The slot that receives a call's result.
 struct Answer<R> {
     result: Option<R>,
     waker: Option<Waker>,
@@ -50,7 +50,7 @@ impl Blocking {
         }
     }
 
-    /// Runs `call`, which does not panic, on the thread.
+    /// Runs `call` on the helper thread. `call` must not panic.
     pub(crate) async fn call<R: Send + 'static>(
         &self,
         call: impl FnOnce() -> R + Send + 'static,
@@ -84,9 +84,9 @@ impl Blocking {
         .await)
     }
 
-    /// Drops `what` on the thread; here when there is none.
+    /// Drops `what` on the helper thread, or on this thread if the helper is unavailable.
     pub(super) fn drop_there(&self, what: impl Send + 'static) {
-        // A job that cannot be sent is dropped, and with it what it holds.
+        // If the job cannot be sent, it is dropped here together with its value.
         drop(self.send(Box::new(move || drop(what))));
     }
 
@@ -95,7 +95,7 @@ impl Blocking {
         if let Helper::Idle = *state {
             *state = Helper::Started(self.start()?);
         }
-        let ended = || io::Error::other("the shard has ended");
+        let ended = || io::Error::other("the shard has shut down");
         match &*state {
             Helper::Started(jobs) => jobs.send(job).map_err(|_| ended()),
             Helper::Idle | Helper::Ended => Err(ended()),
@@ -109,14 +109,14 @@ impl Blocking {
         thread::Builder::new()
             .name(format!("shard-{id}-calls"))
             .spawn(move || {
-                // It began with the shard's own processor; staying there is no mistake.
+                // The thread inherited the shard's CPU affinity. Failing to widen it is harmless.
                 let _moved = rustix::thread::sched_setaffinity(None, &cpus);
                 jobs.into_iter().for_each(|job| job());
             })?;
         Ok(sender)
     }
 
-    /// Waits, not for long, until what has been called is done, and takes no more.
+    /// Waits briefly for queued calls to finish, and rejects further calls.
     pub(super) fn end(&self) {
         let Helper::Started(jobs) = self.state.replace(Helper::Ended) else {
             return;
@@ -124,7 +124,7 @@ impl Blocking {
         let (done, is_done) = channel();
         let last: Job = Box::new(move || done.send(()).unwrap_or_default());
         if jobs.send(last).is_ok() && is_done.recv_timeout(END_MAX).is_err() {
-            tracing::debug!("a call on the disk goes on after its shard's end");
+            tracing::debug!("blocking file system call still running after shard shutdown");
         }
     }
 }

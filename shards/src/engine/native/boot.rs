@@ -1,4 +1,4 @@
-//! A shard's thread as an executor of ours.
+//! Runs the native executor on a shard's thread.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -26,21 +26,21 @@ use crate::engine::threads::{Main, ShardThread, ThreadEngine};
 use crate::engine::{EngineHandle, host, probe};
 use crate::task::CatchPanic;
 
-/// Operations that are handed to the kernel at once; more wait for the next look.
+/// Size of the io_uring submission queue. Further operations wait for the next I/O poll.
 const SUBMISSIONS: u32 = 256;
 
-/// Completions that it may have ready at once; it keeps further ones itself.
+/// Size of the io_uring completion queue. The kernel buffers any overflow.
 const COMPLETIONS: u32 = 2048;
 
-/// Through io_uring.
+/// The native executor with the io_uring backend.
 pub(crate) enum Uring {}
 
-/// Without it.
+/// The native executor with the epoll backend.
 pub(crate) enum Epoll {}
 
-/// What all shards know of the machine.
+/// Host information shared by all shards.
 pub(crate) struct Prepared {
-    /// What the process may run on.
+    /// The CPUs available to the process.
     usable: Vec<usize>,
 }
 
@@ -83,8 +83,8 @@ impl ThreadEngine for Epoll {
     }
 
     fn live(thread: &ShardThread, prepared: Arc<Prepared>, main: &Main) -> Result<(), String> {
-        // As the kernel's workers, see `bind_workers`: beside a shard that looks on, its own
-        // processor is the one on which room is made for them.
+        // As with io_uring's workers (see `bind_workers`): a busy-polling shard sleeps to let its disk threads run, so
+        // bind them to that shard's CPU.
         let shares = thread.poll != Poll::Park;
         let cpus = match shares {
             true => set_of([thread.cpu]),
@@ -99,7 +99,7 @@ impl ThreadEngine for Epoll {
     }
 }
 
-/// A shard's whole life, once it is made.
+/// Runs a constructed shard until it exits, or reports its startup error.
 fn live(thread: &ShardThread, shard: Result<Shard, BootError>, main: &Main) -> Result<(), String> {
     let shard = match shard {
         Ok(shard) => shard,
@@ -111,8 +111,7 @@ fn live(thread: &ShardThread, shard: Result<Shard, BootError>, main: &Main) -> R
     let engine = EngineHandle::Native(shard.clone());
     let figures = thread.figures.clone();
     let context = ShardContext::new(thread.id, thread.shard_count, engine, figures);
-    // A panic that comes out of the loop leaves all as it is: the kernel may still write to
-    // what is ours.
+    // If the event loop panics, leak the shard, because the kernel may still write to its buffers.
     let kept = ManuallyDrop::new(shard.clone());
     let _entered = context::enter(context);
     if !thread.stands() {
@@ -127,8 +126,8 @@ fn live(thread: &ShardThread, shard: Result<Shard, BootError>, main: &Main) -> R
 }
 
 impl Shard {
-    /// For the thread that this is called on, which is pinned. `kernel` makes the way to the
-    /// kernel, and says whether whoever works on files shares the shard's processor.
+    /// Pins the calling thread and creates its shard. `kernel` creates the I/O backend and returns whether the file I/O
+    /// workers share the shard's CPU.
     fn here(
         thread: &ShardThread,
         prepared: &Prepared,
@@ -157,7 +156,7 @@ impl Shard {
         })
     }
 
-    /// Runs `main` to its end.
+    /// Runs `main` to completion.
     fn run(&self, id: ShardId, main: &Main) -> Result<(), String> {
         let home = Arc::clone(self.home());
         self.spawn("home", None, async move {
@@ -180,7 +179,7 @@ impl Shard {
             is_some
         };
         self.run_until(is_over);
-        let result = ended.take().expect("it runs until there is one");
+        let result = ended.take().expect("the loop runs until main has a result");
         result.map_err(|panicked| panicked.message)
     }
 }
@@ -191,29 +190,28 @@ fn set_of(cpus: impl IntoIterator<Item = usize>) -> CpuSet {
     set
 }
 
-/// Keeps the kernel's workers for this shard on its own processor, where it makes room for them: on
-/// another one they wait for whoever spins there, for some milliseconds at worst. False if the kernel
-/// does not do that.
+/// Binds this ring's kernel workers to the shard's CPU, where the shard sleeps to let them run. On another CPU they
+/// could wait several milliseconds behind a spinning thread. Returns false if the kernel rejects the request.
 fn bind_workers(uring: &IoUring, cpu: usize) -> bool {
-    // SAFETY: a set of processors is an array of bits; all zero is the empty one.
+    // SAFETY: `cpu_set_t` is a bit array, and all zeros is the empty set.
     let mut set: libc::cpu_set_t = unsafe { std::mem::zeroed() };
-    // SAFETY: the function looks at the bounds of the set itself.
+    // SAFETY: `CPU_SET` checks its own bounds.
     unsafe { libc::CPU_SET(cpu, &mut set) };
     let bound = uring.submitter().register_iowq_aff(&set);
     if let Err(error) = &bound {
-        tracing::debug!(%error, "the ring's workers stay where the kernel puts them");
+        tracing::debug!(%error, "failed to set the CPU affinity of io_uring workers");
     }
     bound.is_ok()
 }
 
-/// Why there is no ring: what was asked for and is missing, if that is it.
+/// An io_uring setup failure, with the missing feature if that was the cause.
 struct Refused {
     missing: Option<&'static str>,
     error: io::Error,
 }
 
-/// A ring for this thread alone. Completions are worked on when the thread enters the kernel; on
-/// kernels before 6.1, whenever it does for any reason.
+/// Creates an io_uring for this thread only. Completion work runs when the thread calls `io_uring_enter`, or on any
+/// kernel entry before Linux 6.1.
 fn make_ring() -> Result<IoUring, Refused> {
     let einval = |error: &io::Error| error.raw_os_error() == Some(libc::EINVAL);
     let mut builder = IoUring::builder();
@@ -238,7 +236,7 @@ fn make_ring() -> Result<IoUring, Refused> {
     })
 }
 
-/// Whether this kernel's rings do all that is asked of them here.
+/// Checks that this kernel's io_uring supports everything the engine needs.
 pub(crate) fn probe_ring() -> Result<(), BootError> {
     let lacks = |missing| BootError::UringLacks {
         missing,
@@ -280,11 +278,11 @@ pub(crate) fn probe_ring() -> Result<(), BootError> {
     try_ring(uring).map_err(BootError::IoUringFails)
 }
 
-/// Has it do nothing, once: some filters allow a ring to be made, and not to be entered.
+/// Submits one no-op, because some seccomp filters allow creating a ring but not entering it.
 fn try_ring(mut uring: IoUring) -> io::Result<()> {
     let nothing = opcode::Nop::new().build();
-    // SAFETY: it points at nothing.
+    // SAFETY: the entry contains no pointers.
     let pushed = unsafe { uring.submission().push(&nothing) };
-    pushed.expect("a new queue has room");
+    pushed.expect("a new submission queue is empty");
     uring.submit_and_wait(1).map(drop)
 }

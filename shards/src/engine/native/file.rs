@@ -1,4 +1,4 @@
-//! Files: O_DIRECT, as operations of the kernel's; what is none of them, on the blocking thread.
+//! O_DIRECT files on the native executor. Calls without an asynchronous form use the blocking thread.
 
 use std::cell::Cell;
 use std::ffi::CString;
@@ -18,8 +18,7 @@ use crate::buf::{DmaBuf, SharedBuf};
 use crate::engine::files::{Descriptor, check_whole, read_all};
 use crate::engine::{host, names};
 
-/// How often an operation is begun again that the kernel broke off without doing it (EINTR,
-/// EAGAIN). Then its error is the answer.
+/// The maximum number of attempts for an operation that fails with EINTR or EAGAIN. After that, the error is returned.
 const TRIES: u32 = 16;
 
 #[derive(Clone)]
@@ -28,7 +27,7 @@ pub(crate) struct File {
     operations: Rc<Operations>,
 }
 
-/// A descriptor, closed on the blocking thread when nobody has it any more, the kernel included.
+/// A file descriptor, closed on the blocking thread once no handle or in-flight operation references it.
 pub(super) struct OpenFile {
     /// Some until dropped.
     fd: Cell<Option<OwnedFd>>,
@@ -37,7 +36,7 @@ pub(super) struct OpenFile {
 }
 
 impl OpenFile {
-    /// What the kernel calls it while this is there.
+    /// Returns the raw descriptor, which is valid while `self` exists.
     pub(super) fn number(&self) -> i32 {
         self.number
     }
@@ -51,7 +50,7 @@ impl Drop for OpenFile {
     }
 }
 
-/// Runs an operation, anew while the kernel breaks it off.
+/// Runs an operation, retrying on EINTR and EAGAIN.
 async fn run(operations: &Rc<Operations>, mut work: Work) -> (i32, Work) {
     let mut tries = 0;
     loop {
@@ -83,7 +82,7 @@ impl File {
         let blocking = Rc::clone(&shard.inner.blocking);
         let (result, _work) = run(&operations, Work::Open { path, flags }).await;
         answer(result)?;
-        // SAFETY: the kernel has just made this descriptor, and told nobody else of it.
+        // SAFETY: the kernel has just created this descriptor, and nothing else owns it.
         let fd = unsafe { OwnedFd::from_raw_fd(result) };
         let file = Rc::new(OpenFile {
             fd: Cell::new(Some(fd)),
@@ -94,7 +93,7 @@ impl File {
     }
 
     pub(crate) fn descriptor(&self) -> Descriptor<'_> {
-        // SAFETY: the descriptor is open as long as `self.file` is there, which `self` borrows.
+        // SAFETY: the descriptor stays open while `self.file` exists, and the result borrows `self`.
         Descriptor(unsafe { BorrowedFd::borrow_raw(self.file.number) })
     }
 
@@ -115,9 +114,9 @@ impl File {
         answer(result).map(drop)
     }
 
-    /// `written` is told when the write had ended. In a ring one operation follows the other:
-    /// linked, the sync could run before the write in the one case that the kernel takes the first
-    /// and has no memory for the second: see the decision.
+    /// Writes and syncs, and calls `written` with the time at which the write completed. With io_uring the two are
+    /// separate operations. If they were linked, the sync could run before the write when the kernel accepts the first
+    /// entry but has no memory for the second: see docs/decisions/uring-engine.md.
     pub(crate) async fn write_durable(
         &self,
         pos: u64,
@@ -139,7 +138,7 @@ impl File {
         let (result, work) = run(&self.operations, work).await;
         check_whole(answer(result)?, pos, buf)?;
         let Work::WriteAndSync { written_nanos, .. } = work else {
-            unreachable!("an operation gives its work back");
+            unreachable!("a completed operation returns the same variant");
         };
         written(written_nanos.into_inner());
         Ok(())
@@ -159,27 +158,27 @@ impl File {
         let (result, work) = run(&self.operations, work).await;
         let read = answer(result)?;
         let Work::Read { buffer, .. } = work else {
-            unreachable!("an operation gives its work back");
+            unreachable!("a completed operation returns the same variant");
         };
-        // The kernel has filled that much.
+        // The kernel has initialized the first `read` bytes.
         Ok(DmaBuf::filled(buffer, read).map_or_else(Bytes::new, |buf| buf.freeze().bytes()))
     }
 
     pub(crate) async fn close(self) {
         drop(self.file);
-        // The descriptor is closed on that thread, before this.
+        // The blocking thread runs calls in order, so the close finishes before this no-op does.
         if let Err(error) = names::off_loop(|| Ok(())).await {
             tracing::warn!(%error, "closing a file failed");
         }
     }
 }
 
-/// The kernel did not do it, and says to begin again.
+/// Returns whether the result means that the operation was not performed and should be retried.
 fn is_broken_off(result: i32) -> bool {
     [-libc::EINTR, -libc::EAGAIN].contains(&result)
 }
 
-/// A length as the kernel takes it at once.
+/// Converts a buffer length to the kernel's 32-bit length.
 fn at_once(len: usize) -> io::Result<u32> {
     u32::try_from(len).map_err(|_| io::ErrorKind::InvalidInput.into())
 }

@@ -1,11 +1,10 @@
-//! How a shard asks the kernel for what it needs, and how it sleeps: through a ring, or without.
+//! The I/O backend of a shard: submits operations, collects completions and sleeps.
 //!
-//! An operation is told by its number and its [`Work`], which stays where it is until the
-//! operation's last [`Completion`] has been taken. Giving one up is no end: a completion follows.
+//! An operation is submitted with its id and its [`Work`], whose resources must stay in place until the last
+//! [`Completion`] has been taken. An abandoned operation still produces a completion.
 //!
-//! - [`uring`]: everything goes through io_uring;
-//! - [`epoll`]: sockets are watched by epoll, files are left to threads ([`disk`]). For where
-//!   io_uring is refused.
+//! - [`uring`]: all I/O goes through io_uring.
+//! - [`epoll`]: for hosts without io_uring. epoll watches sockets, and threads do the file I/O ([`disk`]).
 
 mod disk;
 pub(super) mod epoll;
@@ -18,16 +17,16 @@ use super::work::Work;
 use epoll::Epoll;
 use uring::Ring;
 
-/// What the kernel says of an operation.
+/// A completion event of an operation.
 pub(super) struct Completion {
     pub(super) number: u64,
-    /// A count, a descriptor or events; below zero an error's number.
+    /// A byte count, a descriptor or an event mask, or a negated errno.
     pub(super) result: i32,
-    /// More is to follow.
+    /// Whether more completions of this operation will follow.
     pub(super) goes_on: bool,
 }
 
-/// See the module. All of it is the shard's thread's alone.
+/// A shard's I/O backend. Used only on the shard's thread.
 pub(super) enum Kernel {
     Uring(Ring),
     Epoll(Epoll),
@@ -43,24 +42,25 @@ macro_rules! dispatch {
 }
 
 impl Kernel {
-    /// What `work` points at stays until its last completion has been taken.
+    /// Submits an operation. The memory that it references must stay valid until its last completion has been taken.
     pub(super) fn begin(&self, number: u64, work: &mut Work) {
         dispatch!(self, kernel => kernel.begin(number, work));
     }
 
-    /// Nobody waits any more. What comes when a peer wants is ended, anything else let happen.
+    /// Handles an operation whose future was dropped. Socket waits depend on the peer and are cancelled; other
+    /// operations run to completion.
     pub(super) fn give_up(&self, number: u64, work: &Work) {
         if matches!(work, Work::Wait { .. } | Work::Watch { .. }) {
             dispatch!(self, kernel => kernel.cancel(number, work));
         }
     }
 
-    /// Whether a [`Work::WriteAndSync`] may be begun.
+    /// Returns whether the backend supports [`Work::WriteAndSync`].
     pub(super) fn writes_and_syncs_at_once(&self) -> bool {
         matches!(self, Kernel::Epoll(_))
     }
 
-    /// The ring, if sockets and bells may go through it.
+    /// Returns the io_uring, if socket I/O and cross-shard wakeups can use it.
     pub(super) fn ring_for_sockets(&self) -> Option<&Ring> {
         match self {
             Kernel::Uring(ring) if ring.has_buffers() => Some(ring),
@@ -68,12 +68,13 @@ impl Kernel {
         }
     }
 
-    /// Sends and bells that wait for the next enter.
+    /// Returns the number of sends and cross-shard wakeups queued for the next `io_uring_enter`.
     pub(super) fn sends(&self) -> usize {
         self.ring_for_sockets().map_or(0, Ring::sends)
     }
 
-    /// Whether this always runs on another thread. Any other file operation may, if it would block.
+    /// Returns whether the operation always runs on a worker thread. Other file operations may do so if they would
+    /// block.
     pub(super) fn leaves_to_a_worker(&self, work: &Work) -> bool {
         match self {
             Kernel::Uring(_) => matches!(work, Work::Sync { .. } | Work::Open { .. }),
@@ -81,17 +82,16 @@ impl Kernel {
         }
     }
 
-    /// Whether to enter the kernel although there is no time to wait: there is something to tell
-    /// it, or it may have something to tell that is not seen otherwise.
+    /// Returns whether a non-blocking poll needs a system call, either to submit operations or to discover completions.
     pub(super) fn is_to_be_entered(&self) -> bool {
         match self {
             Kernel::Uring(ring) => ring.needs_the_kernel(),
-            // Only the kernel knows what has come.
+            // epoll readiness is visible only through a system call.
             Kernel::Epoll(_) => true,
         }
     }
 
-    /// Whether there are completions to take without entering it.
+    /// Returns whether completions are available without a system call.
     pub(super) fn has_completions(&self) -> bool {
         dispatch!(self, kernel => kernel.has_completions())
     }
@@ -100,12 +100,12 @@ impl Kernel {
         dispatch!(self, kernel => kernel.enter_without_waiting());
     }
 
-    /// Waits for a completion or the bell, for `timeout` at most; it may also return for nothing.
+    /// Waits up to `timeout` for a completion or a wakeup. May return spuriously.
     pub(super) fn enter_and_wait(&self, timeout: Option<Duration>) {
         dispatch!(self, kernel => kernel.enter_and_wait(timeout));
     }
 
-    /// Adds what has been completed since the last time.
+    /// Appends the completions since the last call to `batch`.
     pub(super) fn take_completions(&self, batch: &mut Vec<Completion>) {
         dispatch!(self, kernel => kernel.take_completions(batch));
     }

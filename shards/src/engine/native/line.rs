@@ -1,45 +1,45 @@
-//! A line in which users are served alike, however many tasks each of them has: fair queueing (Demers,
-//! Keshav and Shenker, 1989).
+//! A fair queue that gives each flow (a client IP address) equal CPU time, however many tasks it has (Demers, Keshav
+//! and Shenker, 1989).
 //!
-//! On the line's clock a poll for a user begins where its last one ended, and who would end first goes
-//! first. The clock is where the poll began that is made now: so who was away has missed nothing and
-//! saved nothing. How long a poll takes is known when it is over: until then it is taken to be as long
-//! as the last one of that user, and [`POLL_NANOS_MIN`] at least.
+//! In virtual time, a flow's next task poll starts where its previous one ended, and the flow with the earliest finish
+//! time runs first. The virtual clock is the start time of the current poll, so an idle flow gains neither credit nor
+//! debt. A poll's cost is known only afterwards. Until then it is estimated as the cost of the flow's previous poll,
+//! and at least [`POLL_NANOS_MIN`].
 //!
-//! Invariants: a user stands in the order, once, exactly while a task of it is ready here and none is
-//! being polled; when nobody waits nobody owes anything.
+//! Invariants: a flow is in the heap exactly once while it has a ready task here and none being polled, and otherwise
+//! not at all. When no flow is waiting, all debt is cleared.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 
 use super::users::{Nanos, OWED_NANOS_MAX};
 
-/// What the next poll for a user is taken to last at least.
+/// The minimum estimated cost of a flow's next poll.
 const POLL_NANOS_MIN: Nanos = 25_000;
 
-/// See the module. `T` is a task that is ready.
+/// A fair queue of ready tasks of type `T`.
 pub(super) struct Line<T> {
-    /// By the number of the user.
+    /// Per-flow state, indexed by flow id.
     parties: Vec<Party<T>>,
     order: BinaryHeap<Reverse<Rank>>,
     clock: Nanos,
-    /// Where the last poll for any user ended.
+    /// The latest virtual finish time of any flow.
     furthest: Nanos,
     places: u64,
 }
 
-/// What a line knows of a user.
+/// The queue's state for one flow.
 struct Party<T> {
     ready: VecDeque<T>,
-    /// A task of it is being polled.
+    /// Whether one of the flow's tasks is being polled.
     is_served: bool,
-    /// Where its last poll ended, or began while it is not over.
+    /// The virtual finish time of the flow's last poll, or its start time while that poll is queued or running.
     upto: Nanos,
-    /// What its last poll took.
+    /// The cost of the flow's last poll.
     last: Nanos,
 }
 
-/// By where its next poll would end, then by when it came.
+/// A heap entry, ordered by estimated virtual finish time and then by arrival.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     ends: Nanos,
@@ -72,7 +72,7 @@ impl<T> Default for Party<T> {
 }
 
 impl<T> Line<T> {
-    /// Whether nobody waits, but perhaps the user that is being served.
+    /// Returns whether no flow is waiting. The flow being served is not counted.
     pub(super) fn is_empty(&self) -> bool {
         self.order.is_empty()
     }
@@ -100,23 +100,23 @@ impl<T> Line<T> {
         }));
     }
 
-    /// The next task, and whose it is. [`Line::charge`] is called before the next one is taken.
+    /// Returns the next task and its flow. The caller must call [`Line::charge`] before popping again.
     pub(super) fn pop(&mut self) -> Option<(usize, T)> {
         let Reverse(next) = self.order.pop()?;
         self.clock = self.clock.max(next.begins);
         let party = &mut self.parties[next.user];
         party.is_served = true;
         let task = party.ready.pop_front();
-        Some((next.user, task.expect("who stands in line has a task")))
+        Some((next.user, task.expect("a queued flow has a ready task")))
     }
 
-    /// Another task of the user that is being served.
+    /// Returns another ready task of the flow being served.
     pub(super) fn pop_of(&mut self, user: usize) -> Option<T> {
         self.parties[user].ready.pop_front()
     }
 
-    /// The poll for that user took so long. What it costs is bounded by what all others have before the
-    /// next one: [`OWED_NANOS_MAX`], and a short poll each.
+    /// Charges the flow for a poll that took `took`. The cost is capped, so that before this flow runs again the others
+    /// get at most [`OWED_NANOS_MAX`] in total, or one short poll each.
     pub(super) fn charge(&mut self, user: usize, took: Nanos) {
         let others = self.order.len() as u64 + 1;
         let cost = took.min((OWED_NANOS_MAX / others).max(POLL_NANOS_MIN));
@@ -134,16 +134,17 @@ impl<T> Line<T> {
         }
     }
 
-    /// The user has no tasks any more.
+    /// Removes the state of a flow that has no tasks left.
     pub(super) fn forget(&mut self, user: usize) {
         let party = self.parties.get_mut(user).map(std::mem::take);
         let party = party.unwrap_or_default();
         assert!(party.ready.is_empty(), "a task that has ended is not ready");
-        // Or who comes anew for each poll would always begin before those that stay.
+        // Advance the clock. Otherwise a flow that is recreated for every poll would always start ahead of long-lived
+        // flows.
         self.clock = self.clock.max(party.upto);
     }
 
-    /// All that are ready, when the shard ends.
+    /// Removes all ready tasks, at shard shutdown.
     pub(super) fn drain(&mut self) -> impl Iterator<Item = T> {
         self.order.clear();
         self.parties
@@ -158,8 +159,8 @@ mod tests {
 
     const US: Nanos = 1000;
 
-    /// Polls so many tasks, each of which takes what its user's take and is ready again; whose they
-    /// were, and when each began.
+    /// Runs `count` polls of always-ready tasks with the given per-flow costs. Returns the flow and start time of each
+    /// poll.
     fn serve(line: &mut Line<()>, costs: &[Nanos], count: usize) -> Vec<(usize, Nanos)> {
         let mut now = 0;
         let serve = |_| {
@@ -210,7 +211,7 @@ mod tests {
                 line.push(user, ());
                 before += 1;
             }
-            assert!(before <= 2, "behind {before} polls");
+            assert!(before <= 2, "waited for {before} polls");
             serve(&mut line, &costs, 100);
         }
     }
@@ -220,7 +221,7 @@ mod tests {
         let mut line = with_tasks(&[1, 1]);
         let (user, ()) = line.pop().unwrap();
         line.push(user, ());
-        // The machine stood still for a second.
+        // The machine paused for a second.
         line.charge(user, 1_000_000 * US);
         let served = serve(&mut line, &[100 * US; 2], 300);
         let next = served.iter().find(|(of, _)| *of == user).unwrap();

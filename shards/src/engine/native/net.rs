@@ -1,10 +1,10 @@
-//! TCP sockets. With a ring, small messages go through it, many in one enter. All other bytes move by system
-//! calls that do not wait, and the kernel is asked to say when there are some, or room, again.
+//! TCP sockets on the native executor. With io_uring, small messages are batched through the ring, many per system
+//! call. All other data uses non-blocking system calls and readiness polling.
 //!
-//! The kernel never holds a caller's memory, so a future that is dropped loses nothing.
+//! The kernel never holds a caller's buffer, so dropping a future loses no data.
 //!
-//! Invariants: a receive begins only when a read has found nothing, so a connection that does not read leaves its
-//! bytes in the socket; a send has ended before further bytes are sent.
+//! Invariants: a receive is submitted only after a read has found no data, so a connection that does not read leaves
+//! its bytes in the socket. A send completes before further bytes are sent.
 
 mod in_ring;
 
@@ -32,7 +32,7 @@ const READABLE: u32 = libc::POLLIN as u32;
 const WRITABLE: u32 = libc::POLLOUT as u32;
 const LAST_BYTE: u32 = libc::POLLRDHUP as u32;
 
-/// A socket, and what is asked of the kernel about it.
+/// A socket, with the operation table used to wait for it.
 #[derive(Clone)]
 struct Socket {
     fd: Rc<OwnedFd>,
@@ -50,16 +50,16 @@ impl Socket {
         self.operations.begin(Work::Watch { socket, events })
     }
 
-    /// Ready when it may be tried again; an error of the socket is told by the call that follows.
+    /// Waits until the socket is ready for `events`. A socket error is reported by the caller's next system call.
     async fn until(&self, events: u32) -> io::Result<()> {
         let (result, _work) = self.wait(events).end().await;
         answer(result).map(drop)
     }
 }
 
-/// The wait for room to write. It belongs to the stream, not to the future that began
-/// it: the next one goes on with it. A watch, since a ring also tells that the peer has sent its last
-/// byte, again and again if it were asked anew: that is no room.
+/// A wait for writability. It belongs to the stream, so a later future continues a wait that a dropped one started. It
+/// is multishot because io_uring also reports the peer's FIN, which does not mean writable and would complete every new
+/// one-shot poll immediately.
 #[derive(Default)]
 struct Wait {
     operation: RefCell<Option<Operation>>,
@@ -98,27 +98,29 @@ impl Wait {
     }
 }
 
-/// There is room, or an error that the next write tells.
+/// Events that mean the socket is writable, or has an error that the next write reports.
 const HAS_ROOM: i32 = (libc::POLLOUT | libc::POLLHUP | libc::POLLERR) as i32;
 
-/// The peer has sent its last byte, or the connection is gone.
+/// Events that mean the peer has closed its side, or the connection is broken.
 const ENDED: i32 = (libc::POLLRDHUP | libc::POLLHUP | libc::POLLERR) as i32;
 
-/// What a stream knows of the bytes that have come.
+/// A stream's receive state.
 #[derive(Default)]
 struct Arrivals {
-    /// Without a ring. It may tell of bytes that have been read already.
+    /// The multishot readiness poll, used when receives do not go through io_uring. It may report data that has already
+    /// been read.
     watch: Option<Operation>,
-    /// Taken from the socket, and not read yet.
+    /// Bytes received from the socket that the caller has not read yet.
     received: Vec<u8>,
-    /// The socket had no more when it was asked last.
+    /// Whether the last receive emptied the socket.
     is_drained: bool,
-    /// A watch tells only once that nothing more comes: the socket has to be asked from then on.
+    /// Whether end of stream has been reported. The multishot poll reports it only once, so later reads must query the
+    /// socket directly.
     has_ended: bool,
 }
 
 impl Arrivals {
-    /// Ready when there may be something to read.
+    /// Returns `Ready` when there may be data to read.
     #[inline]
     fn poll(&mut self, stream: &Stream, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if !self.is_drained || !self.received.is_empty() {
@@ -205,7 +207,7 @@ pub(crate) struct Stream {
     arrivals: RefCell<Arrivals>,
     writes: Wait,
     in_ring: Option<Rc<InRing>>,
-    /// The last write was large: the socket may well be full.
+    /// Whether the last write was large, so that the socket buffer may be full.
     was_large: Cell<bool>,
 }
 
@@ -225,7 +227,7 @@ impl Stream {
         let fd = Rc::new(sockets::tcp(addr, SocketFlags::NONBLOCK)?);
         let operations = Rc::clone(&shard.inner.operations);
         match rustix::net::connect(&fd, &addr) {
-            // Interrupted, it goes on all the same.
+            // An interrupted connect continues in the background.
             Ok(()) | Err(Errno::INPROGRESS | Errno::INTR) => {}
             Err(errno) => return Err(errno.into()),
         }
@@ -266,7 +268,7 @@ impl Stream {
                     arrivals.is_drained = count < rest.len() && !arrivals.has_ended;
                     return Poll::Ready(Ok(taken + count));
                 }
-                // A broken connection says so again, or reads as ended.
+                // Return the data first. The next read reports the error or end of stream.
                 Err(_) if taken > 0 => return Poll::Ready(Ok(taken)),
                 Err(Errno::INTR) => {}
                 Err(Errno::AGAIN) => arrivals.is_drained = true,
@@ -314,8 +316,8 @@ impl Stream {
 
 impl Drop for Stream {
     fn drop(&mut self) {
-        // An operation still holds the socket when this is gone; the peer need
-        // not wait for it. Fails when the peer was first.
+        // An in-flight operation keeps the socket alive after the stream is dropped. Shut it down so that the peer does
+        // not have to wait. This fails if the peer closed first.
         drop(self.shutdown());
     }
 }

@@ -1,17 +1,15 @@
-//! The operations that the kernel has, in a slab, and the futures that wait for them.
+//! The table of in-flight I/O operations, and the handles that wait for them.
 //!
-//! What is asked for is a [`Work`]; how the kernel is told, and how it answers, is the
-//! [`Kernel`]'s.
+//! A [`Work`] describes an operation, and the [`Kernel`] submits it and reports its completions.
 //!
 //! Invariants:
-//! - what an operation uses (a buffer, a path, a descriptor) is held by its entry in the slab,
-//!   which goes when the last word on it has been read, and not before: also when the future that
-//!   began it is gone. A socket's receive and send through the ring have no entry: their `InRing` holds them;
-//! - an entry's number carries a generation, so that what comes late never meets the entry's next
-//!   owner;
-//! - nothing here is borrowed while a waker or a destructor runs: each may come back.
+//! - An operation's resources (buffer, path, descriptor) are owned by its slab entry. The entry is removed only after
+//!   the final completion has been read, even if the future was dropped. Socket sends and receives through io_uring
+//!   have no entry; their `InRing` owns the resources.
+//! - An operation's id includes a generation, so a late event never reaches the slot's next occupant.
+//! - Nothing here is borrowed while a waker or a destructor runs, because either may reenter.
 //!
-//! Bounds: an entry for each future or socket that waits, so as many as those.
+//! Limits: one entry per waiting future or socket.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -23,16 +21,16 @@ use slab::Slab;
 use super::kernel::{Completion, Kernel};
 use super::work::Work;
 
-/// A read or write that takes longer than any device does when it is not busy: the kernel may have
-/// given it to a worker.
+/// If no file operation completes for this long, one has probably been handed to a kernel worker: an idle device is
+/// faster.
 const SILENT_NANOS: u64 = 300_000;
 
-/// The operations on files that the kernel has.
+/// Counts of in-flight file operations.
 #[derive(Default)]
 struct FilesUnderWay {
     all: Cell<usize>,
     for_workers: Cell<usize>,
-    /// When it was first asked about since the last one ended.
+    /// The time of the first check since the last completion.
     moved_nanos: Cell<Option<u64>>,
 }
 
@@ -67,11 +65,11 @@ impl FilesUnderWay {
 }
 
 enum Standing {
-    /// The kernel has it: who is woken, and the events that a watch has told and nobody has taken.
+    /// In flight. Holds the waker and any multishot events that have not been taken yet.
     Waits(Option<Waker>, i32),
-    /// The kernel has it, and its future is gone.
+    /// In flight, but its future was dropped.
     Abandoned,
-    /// Nobody has taken the result yet.
+    /// Complete, with a result that has not been taken yet.
     Done(i32),
 }
 
@@ -81,12 +79,12 @@ struct Entry {
     work: Work,
 }
 
-/// See the module.
+/// A shard's in-flight I/O operations.
 pub(super) struct Operations {
     kernel: Kernel,
     entries: RefCell<Slab<Entry>>,
     next_generation: Cell<u32>,
-    /// Completions on their way to `complete`; kept for its memory.
+    /// A scratch buffer for completions, kept to reuse its allocation.
     batch: RefCell<Vec<Completion>>,
     files: FilesUnderWay,
 }
@@ -102,12 +100,12 @@ impl Operations {
         })
     }
 
-    /// By which they are told to the kernel.
+    /// Returns the I/O backend.
     pub(super) fn kernel(&self) -> &Kernel {
         &self.kernel
     }
 
-    /// Whether the kernel has none, and all results have been taken.
+    /// Returns whether no operation is in flight and all results have been taken.
     pub(super) fn are_over(&self) -> bool {
         self.entries.borrow().is_empty()
             && !self
@@ -116,22 +114,22 @@ impl Operations {
                 .is_some_and(|ring| ring.holds_sockets())
     }
 
-    /// Those that the kernel has, or whose results nobody has taken.
+    /// Returns the number of operations that are in flight or whose result has not been taken.
     #[cfg(test)]
     pub(super) fn count(&self) -> usize {
         self.entries.borrow().len()
     }
 
-    /// Whether a thread other than the shard's may need a processor for us.
+    /// Returns whether a worker thread may need a CPU to make progress on this shard's file operations.
     pub(super) fn need_a_worker(&self, now_nanos: u64) -> bool {
         self.files.need_a_worker(now_nanos)
     }
 
-    /// Begins an operation.
+    /// Submits an operation.
     pub(super) fn begin(self: &Rc<Self>, work: Work) -> Operation {
         self.files.begins(&work, &self.kernel);
         let generation = self.next_generation.get();
-        // Numbers with the highest bit are the ring's own.
+        // Ids with the top bit set are reserved for the io_uring backend.
         self.next_generation.set((generation + 1) & (u32::MAX >> 1));
         let state = Standing::Waits(None, 0);
         let mut entries = self.entries.borrow_mut();
@@ -140,7 +138,7 @@ impl Operations {
             state,
             work,
         });
-        let low = u32::try_from(index).expect("fewer operations than fit the memory");
+        let low = u32::try_from(index).expect("the operation count fits in u32");
         let number = u64::from(generation) << 32 | u64::from(low);
         self.kernel.begin(number, &mut entries[index].work);
         Operation {
@@ -150,7 +148,7 @@ impl Operations {
         }
     }
 
-    /// Takes what the kernel has completed, and wakes whom it concerns.
+    /// Collects completions and wakes their tasks.
     pub(super) fn reap(&self) {
         let mut batch = self.batch.take();
         self.kernel.take_completions(&mut batch);
@@ -164,19 +162,19 @@ impl Operations {
         self.batch.replace(batch);
     }
 
-    /// The operation has told something, and goes on.
+    /// Delivers an event of a multishot operation that stays in flight.
     fn tell(&self, number: u64, result: i32) {
         let mut entries = self.entries.borrow_mut();
         let entry = entries.get_mut(index_of(number));
         let entry = entry.filter(|entry| is(entry, number));
-        let entry = entry.expect("an operation that goes on has its entry");
+        let entry = entry.expect("an in-flight operation has an entry");
         let waker = match &mut entry.state {
             Standing::Waits(waker, told) => {
                 *told |= result;
                 waker.take()
             }
             Standing::Abandoned => None,
-            Standing::Done(_) => unreachable!("it has ended"),
+            Standing::Done(_) => unreachable!("event for a completed operation"),
         };
         drop(entries);
         if let Some(waker) = waker {
@@ -215,27 +213,27 @@ fn is(entry: &Entry, number: u64) -> bool {
     u64::from(entry.generation) == number >> 32
 }
 
-/// An operation that was begun. Dropped before its end, it leaves what it uses to its entry until
-/// the kernel is done; a wait for a socket is given up then.
+/// A handle to a submitted operation. If it is dropped early, the table keeps the operation's resources until it
+/// completes, and a socket wait is cancelled.
 pub(super) struct Operation {
     operations: Rc<Operations>,
     number: u64,
     is_taken: bool,
 }
 
-/// What an operation that tells more than once has told.
+/// An event of a multishot operation.
 pub(super) enum Told {
-    /// The events since the last time: poll(2)'s bits.
+    /// The poll(2) event bits accumulated since the last event.
     Events(i32),
-    /// It has ended with this answer, and tells nothing more.
+    /// The operation has finished with this result and produces no more events.
     End(i32, Work),
 }
 
 impl Operation {
-    /// Ready when the operation has told something since this was last ready.
+    /// Polls for the operation's next event.
     #[inline]
     pub(super) fn poll_told(&mut self, cx: &mut Context<'_>) -> Poll<Told> {
-        assert!(!self.is_taken, "polled after its end");
+        assert!(!self.is_taken, "polled after completion");
         let index = index_of(self.number);
         let mut entries = self.operations.entries.borrow_mut();
         match &mut entries[index].state {
@@ -251,20 +249,20 @@ impl Operation {
                 Poll::Pending
             }
             Standing::Waits(_, told) => Poll::Ready(Told::Events(std::mem::take(told))),
-            Standing::Abandoned => unreachable!("its owner is here"),
+            Standing::Abandoned => unreachable!("an abandoned operation has no handle"),
         }
     }
 
-    /// The kernel's answer, and what the operation used.
+    /// Polls a one-shot operation for its result and its resources.
     #[inline]
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<(i32, Work)> {
         self.poll_told(cx).map(|told| match told {
             Told::End(result, work) => (result, work),
-            Told::Events(_) => unreachable!("only a watch tells more than its end"),
+            Told::Events(_) => unreachable!("only multishot operations produce events"),
         })
     }
 
-    /// As [`Operation::poll`].
+    /// Waits for a one-shot operation's result and its resources.
     pub(super) async fn end(mut self) -> (i32, Work) {
         std::future::poll_fn(|cx| self.poll(cx)).await
     }
@@ -285,17 +283,17 @@ impl Drop for Operation {
                 entry.work.forget(result);
             }
             Standing::Waits(waker, _) => {
-                // It completes all the same, one way or the other.
+                // The operation still completes, whether or not it is cancelled.
                 self.operations.kernel.give_up(self.number, &entry.work);
                 drop(entries);
                 drop(waker);
             }
-            Standing::Abandoned => unreachable!("its owner was here"),
+            Standing::Abandoned => unreachable!("an abandoned operation has no handle"),
         }
     }
 }
 
-/// The kernel's answer as a result: a count, or what went wrong.
+/// Converts a raw completion result into a count or an I/O error.
 pub(super) fn answer(result: i32) -> io::Result<usize> {
     usize::try_from(result).map_err(|_| io::Error::from_raw_os_error(result.wrapping_neg()))
 }

@@ -1,13 +1,14 @@
-//! The loop: run what is ready, look at the kernel and the timers, and rest when there is nothing.
+//! The event loop: runs ready tasks, polls for I/O and timers, and idles when there is nothing to do.
 //!
-//! One pass polls each of the shard's own tasks that was ready when it began, once, and some of those
-//! that were woken meanwhile: who has waited for another need not wait for the kernel too. Then it
-//! looks at the kernel, and then polls tasks that work for users, for [`USERS_NANOS_MAX`]: whoever
-//! waits for a socket or a file waits no longer than that and one poll. What those tasks have woken of
-//! the shard's own, a commit say, has all that they asked for in that time.
+//! Each iteration has three steps:
+//! 1. Poll each internal task that was ready at the start, plus some that became ready meanwhile, so that a task woken
+//!    by another need not also wait for an I/O poll.
+//! 2. Poll for I/O.
+//! 3. Poll client tasks for up to [`USERS_NANOS_MAX`]. I/O therefore waits at most that long plus one task poll. An
+//!    internal task woken in this step, such as the WAL writer, gets all requests from the step as one batch.
 //!
-//! A look costs some loads while a ring has nothing to say and nothing is to be submitted: the kernel
-//! is entered only then, and when the shard goes to sleep. Without a ring each look enters it.
+//! With io_uring, an I/O poll costs only a few loads if there is nothing to submit or complete; a system call is made
+//! only otherwise, or to sleep. With epoll, every I/O poll is a system call.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -23,47 +24,45 @@ use crate::counters::{Counter, count_many};
 use crate::engine::EngineHandle;
 use crate::engine::host;
 
-/// No sleep is longer: an instant may lie further ahead than the kernel can count.
+/// The longest single sleep. A deadline may be further away than the kernel's timeout can represent.
 const SLEEP_MAX: Duration = Duration::from_secs(3_600);
 
-/// How long the end of a shard waits for what the kernel still has of it.
+/// The maximum time that shard shutdown waits for in-flight operations.
 const DRAIN_MAX: Duration = Duration::from_secs(2);
 
-/// Polls of the shard's own tasks in a pass, if so many are ready before it ends.
+/// The minimum number of internal task polls per iteration, as long as such tasks are ready.
 const POLLS_MIN: usize = 64;
 
-/// The same while others wait who work for users: some of its own look on for something to do, and are
-/// always ready.
+/// The same minimum while client tasks are waiting. It is lower because busy-polling internal tasks are always ready.
 const POLLS_BEFORE_USERS_MIN: usize = 8;
 
-/// How long tasks that work for users are polled between two looks at the kernel.
+/// The time slice for client tasks between two I/O polls.
 const USERS_NANOS_MAX: u64 = 250_000;
 
-/// A shard looks at the kernel once so many sends wait: sending them takes about [`USERS_NANOS_MAX`].
+/// The shard polls for I/O once this many sends are queued. Sending them takes about [`USERS_NANOS_MAX`].
 const SENDS_MAX: usize = 32;
 
-/// A shard that parks mostly sleeps again this soon after a wake. For so long, and to the end of a poll, its sends
-/// and bells wait for the enter with which it does.
+/// A parking shard usually sleeps again within this time of waking. For this long, plus the rest of the current task
+/// poll, sends and cross-shard wakeups are deferred to the system call for that sleep.
 const DEFER_NANOS_MAX: u64 = 50_000;
 
-/// How long a user's task may go on in a poll: alone, and while other users wait.
+/// The time budget for one poll of a client task: without contention, and while other clients are waiting.
 const POLL_MAX: Duration = Duration::from_micros(200);
 const POLL_BESIDE_OTHERS_MAX: Duration = Duration::from_micros(25);
 
-/// Looks of a resting shard between two looks at the clock.
+/// Number of busy-poll iterations between two clock reads.
 const LOOKS_A_CLOCK: u32 = 16;
 
-/// What a shard that polls adaptively knows of its traffic.
+/// The traffic statistics that drive adaptive busy-polling.
 #[derive(Default)]
 pub(super) struct Spinning {
-    /// How long it was idle of late before something came, in nanoseconds: a mean in which the
-    /// latest counts an eighth.
+    /// The moving average of recent idle gaps, in nanoseconds. The latest gap has weight 1/8.
     usual_gap_nanos: Cell<u64>,
 }
 
 impl Spinning {
-    /// How long to look on before sleeping: `spin` at most, and not at all while things come more
-    /// seldom than that, for then it would be in vain.
+    /// Returns how long to busy-poll before sleeping, in nanoseconds: `spin`, or 0 if the average gap is longer and
+    /// polling would be wasted.
     pub(super) fn budget(&self, spin: Duration) -> u64 {
         let spin = u64::try_from(spin.as_nanos()).unwrap_or(u64::MAX);
         if self.usual_gap_nanos.get() > spin {
@@ -73,9 +72,9 @@ impl Spinning {
         }
     }
 
-    /// Something came after that long.
+    /// Records an idle gap that has just ended.
     pub(super) fn came_after(&self, gap_nanos: u64, spin: Duration) {
-        // One long pause says little of what follows it: a few short ones make up for it.
+        // Cap the gap. One long pause predicts little, and a few short gaps should outweigh it.
         let most = u64::try_from(spin.as_nanos()).unwrap_or(u64::MAX / 16);
         let gap = gap_nanos.min(most.saturating_mul(4));
         let mean = self.usual_gap_nanos.get();
@@ -84,12 +83,12 @@ impl Spinning {
 }
 
 impl Shard {
-    /// Runs the loop until `is_over`.
+    /// Runs the event loop until `is_over` returns true.
     pub(super) fn run_until(&self, is_over: impl Fn() -> bool) {
         self.inner.watch.begins();
         loop {
             self.run_own();
-            // Before the rest: nothing may come any more that would end it.
+            // Check before idling, because no further event may arrive to end the sleep.
             if is_over() {
                 self.inner.defers_until_nanos.set(None);
                 return;
@@ -104,14 +103,16 @@ impl Shard {
         }
     }
 
-    /// Rings another shard's bell with this thread's next enter. `false`: none comes soon, the caller has to ring.
+    /// Queues a wakeup of another shard for this thread's next `io_uring_enter`. Returns false if none is imminent, in
+    /// which case the caller must wake the shard itself.
     pub(super) fn try_defer_bell(other: &Arc<Queue>) -> bool {
         let Some(context) = context::try_current() else {
             return false;
         };
         match &context.engine {
             EngineHandle::Native(Shard { inner }) if inner.defers_until_nanos.get().is_some() => {
-                // Not claimed: a third shard must not wait for the end of this one's poll.
+                // Leave the target's sleep flag set, so that a third shard's wakeup does not have to wait for this task
+                // poll to end.
                 if other.sleeps() {
                     drop(inner.operations.begin(Work::Bell(Arc::clone(other))));
                 }
@@ -167,7 +168,7 @@ impl Shard {
         }
     }
 
-    /// Polls a task once; for how long, in nanoseconds.
+    /// Polls a task once and returns the CPU time used, in nanoseconds.
     fn poll_task(&self, runnable: Runnable) -> u64 {
         let name = runnable.metadata().name;
         let inner = &self.inner;
@@ -186,7 +187,7 @@ impl Shard {
         took
     }
 
-    /// Sees what the kernel has done, and gives it what there is to do. Does not wait.
+    /// Submits pending operations and processes completions, without blocking.
     fn look(&self) {
         let inner = &self.inner;
         let kernel = inner.operations.kernel();
@@ -204,7 +205,7 @@ impl Shard {
         }
     }
 
-    /// Takes what has come, wakes whom it concerns.
+    /// Processes completions and expired timers, and wakes the tasks that yielded.
     fn gather(&self) {
         let inner = &self.inner;
         inner.operations.reap();
@@ -222,7 +223,7 @@ impl Shard {
         }
         had_more(false);
         if inner.after_look.borrow().is_empty() {
-            // Kept for its memory.
+            // Reuse the allocation.
             inner.after_look.replace(woken);
         }
     }
@@ -231,11 +232,11 @@ impl Shard {
         !self.inner.queue.is_empty() || self.inner.queue.has_mail()
     }
 
-    /// No task is ready: looks on, or sleeps, until something comes.
+    /// Busy-polls or sleeps until there is work. Called when no task is ready.
     fn rest(&self) {
         match self.inner.poll {
             Poll::Park => self.sleep(),
-            // Sending is work, which looking on is not.
+            // Submit sends separately: sending counts as busy time, and busy-polling does not.
             _ if self.inner.operations.kernel().sends() > 0 => self.look(),
             Poll::Spin => {
                 if !self.look_on(None) {
@@ -254,14 +255,14 @@ impl Shard {
         }
     }
 
-    /// False while somebody works for this shard who runs on its processor only, and would wait for
-    /// milliseconds beside a thread that looks on, whether that yields or not.
+    /// Returns false while an I/O worker bound to this CPU may need to run. It would wait milliseconds behind a
+    /// spinning thread, even one that yields.
     pub(super) fn may_look_on_at(&self, now_nanos: u64) -> bool {
         !(self.inner.shares_with_workers && self.inner.operations.need_a_worker(now_nanos))
     }
 
-    /// Looks until something has come; false if the shard is to sleep before that: it is `until`,
-    /// or a worker needs the processor.
+    /// Busy-polls until a task is ready. Returns false if the shard should sleep instead, because `until` has passed or
+    /// an I/O worker needs the CPU.
     fn look_on(&self, until: Option<u64>) -> bool {
         let inner = &self.inner;
         let kernel = inner.operations.kernel();
@@ -288,18 +289,18 @@ impl Shard {
         }
     }
 
-    /// Sleeps in the kernel until something comes, or a timer is due.
+    /// Sleeps in the kernel until an event arrives or a timer is due.
     fn sleep(&self) {
         let inner = &self.inner;
         let until = inner.timers.next_nanos();
-        // An instant may lie further ahead than the kernel can count.
+        // A deadline may be further away than the kernel's timeout can represent.
         let timeout = until.map(|at| Duration::from_nanos(at.saturating_sub(host::now_nanos())));
         let timeout = timeout.map(|left| left.min(SLEEP_MAX));
         if timeout == Some(Duration::ZERO) {
             return self.look();
         }
         let kernel = inner.operations.kernel();
-        // Whoever has something for the shard rings from here on. What came before is seen now.
+        // From here on, other threads wake the shard. Recheck for work that arrived earlier.
         if !inner.queue.falls_asleep() || kernel.has_completions() {
             inner.queue.wakes_up();
             return self.look();
@@ -314,11 +315,11 @@ impl Shard {
         }
     }
 
-    /// Ends all tasks, then waits, not for long, for what the kernel has of theirs. False if it
-    /// keeps some: then nothing it may write to is freed.
+    /// Cancels all tasks and waits briefly for their in-flight operations. Returns false if some remain, in which case
+    /// the caller must leak the memory that the kernel may write to.
     pub(super) fn end(&self) -> bool {
         let inner = &self.inner;
-        // Dropping a future may spawn another task; after this many rounds that is on purpose.
+        // Dropping a future may spawn another task. Give up after 64 rounds.
         for _ in 0..64 {
             let wakers: Vec<_> = {
                 let alive = inner.alive.borrow();
@@ -330,7 +331,7 @@ impl Shard {
             wakers.iter().for_each(std::task::Waker::wake_by_ref);
             drop(wakers);
             inner.queue.take_mail();
-            // Drops the futures, and with them whatever they hold.
+            // Dropping a runnable drops its future and everything that the future holds.
             while let Some(runnable) = inner.queue.pop() {
                 drop(runnable);
             }
@@ -346,8 +347,7 @@ impl Shard {
         is_done
     }
 
-    /// Waits until the kernel has nothing of ours but the bell, for [`DRAIN_MAX`] at most. Whether it
-    /// has nothing.
+    /// Waits up to [`DRAIN_MAX`] until only the wakeup poll is in flight. Returns false on timeout.
     fn drain(&self) -> bool {
         let inner = &self.inner;
         let kernel = inner.operations.kernel();
@@ -362,7 +362,7 @@ impl Shard {
             if left.is_zero() {
                 return false;
             }
-            // A task that is woken is no reason to stay awake any more.
+            // Woken tasks no longer keep the shard awake.
             let _has_no_mail = inner.queue.falls_asleep();
             if !kernel.has_completions() {
                 kernel.enter_and_wait(Some(left));

@@ -1,16 +1,15 @@
-//! The tasks that are ready, and how other threads add to them: the shard's own, first come, first
-//! served, and those that work for its users ([`Users`]).
+//! A shard's run queue. Internal tasks run in FIFO order, and client tasks are scheduled by [`Users`].
 //!
-//! On the shard's own thread a task is put into the local queue, without a lock. From elsewhere it
-//! goes into the inbox, then the shard is rung: that costs one fence and one load while it is awake,
-//! and one write to the eventfd that the kernel watches for it while it sleeps.
+//! On the shard's own thread, a woken task goes into the local queue without locking. From another thread it goes into
+//! the inbox, and the shard is then woken. That costs one fence and one load if the shard is awake, plus one eventfd
+//! write if it is asleep.
 //!
-//! Why no wake is lost: a ringer publishes, then a `SeqCst` fence, then looks whether the shard sleeps;
-//! the shard says that it sleeps, then a `SeqCst` fence, then looks for what was published. Whichever
-//! fence is first, one of the two sees the other.
+//! No wakeup is lost: the waking thread publishes its work, issues a `SeqCst` fence and checks the sleep flag. The
+//! shard sets the sleep flag, issues a `SeqCst` fence and checks for work. Whichever fence comes first, one side sees
+//! the other's write.
 //!
-//! Invariants: the local queue is touched on the home thread only; a task is run, and its future
-//! dropped, on the home thread only: what is woken after the shard's end is forgotten.
+//! Invariants: only the owning thread accesses the local queue, runs a task or drops its future. A task woken after
+//! shutdown is leaked.
 
 use std::cell::UnsafeCell;
 use std::collections::VecDeque;
@@ -24,41 +23,41 @@ use rustix::event::{EventfdFlags, eventfd};
 use super::users::Users;
 use crate::engine::here::ThreadMark;
 
-/// What is kept beside a task.
+/// The metadata stored with each task.
 pub(super) struct TaskOf {
     pub(super) name: &'static str,
     pub(super) queue: Arc<Queue>,
-    /// The number of the user it works for, if it is not the shard's own.
+    /// The task's flow id, or `None` for an internal task.
     pub(super) user: Option<usize>,
-    /// Since when it has been ready, if it works for a user.
+    /// When the task became ready. Set only for client tasks.
     pub(super) ready_nanos: AtomicU64,
 }
 
-/// A task that is to be polled.
+/// A task that is ready to be polled.
 pub(super) type Runnable = async_task::Runnable<TaskOf>;
 
-/// See the module.
+/// The ready tasks of one shard, and the means to wake it.
 pub(super) struct Queue {
     home: ThreadMark,
     local: UnsafeCell<Local>,
-    /// None after the shard's end. Each task is in it at most once.
+    /// Tasks woken by other threads, each at most once. `None` after shutdown.
     inbox: Mutex<Option<Vec<Runnable>>>,
-    /// The inbox may hold something: a look without the lock.
+    /// Whether the inbox may be non-empty. Can be checked without the lock.
     has_mail: AtomicBool,
-    /// The shard sleeps, or is about to, and nobody has rung since.
+    /// Whether the shard is asleep or about to sleep, and no thread has woken it yet.
     is_asleep: AtomicBool,
-    /// Ends its sleep. Nobody reads the count: the kernel's watch hears each write.
+    /// The eventfd that wakes the shard. It is never read, because the kernel reports every write as an event.
     bell: OwnedFd,
 }
 
 #[derive(Default)]
 pub(super) struct Local {
-    /// The shard's own.
+    /// Ready internal tasks.
     ready: VecDeque<Runnable>,
     pub(super) users: Users<Runnable>,
-    /// What time it was when the last poll had ended, or the next could begin.
+    /// The clock reading at the end of the last task poll or I/O poll.
     pub(super) now_nanos: u64,
-    /// What is woken now had more to do when its last poll ended.
+    /// Whether the tasks now being woken had yielded with work left.
     pub(super) had_more: bool,
     is_closed: bool,
 }
@@ -74,14 +73,14 @@ impl Local {
     }
 }
 
-// SAFETY: `local` is reached through `with_local` only, which checks that it runs on the home
-// thread, and is emptied there by `close`. The rest may be used on any thread.
+// SAFETY: `local` is accessed only through `with_local`, which asserts that it runs on the owning thread, and `close`
+// empties it on that thread. The other fields are thread-safe.
 unsafe impl Send for Queue {}
 // SAFETY: as for Send.
 unsafe impl Sync for Queue {}
 
 impl Queue {
-    /// For the shard on this thread.
+    /// Creates the run queue for the shard on this thread.
     pub(super) fn here() -> io::Result<Arc<Queue>> {
         Ok(Arc::new(Queue {
             home: ThreadMark::of_this_thread(),
@@ -93,34 +92,34 @@ impl Queue {
         }))
     }
 
-    /// What the kernel is to watch while the shard sleeps.
+    /// Returns the eventfd that the I/O backend must watch while the shard sleeps.
     pub(super) fn bell(&self) -> BorrowedFd<'_> {
         self.bell.as_fd()
     }
 
-    /// `f` must not run, wake or drop a task.
+    /// Runs `f` on the thread-local state. `f` must not run, wake or drop a task.
     pub(super) fn with_local<R>(&self, f: impl FnOnce(&mut Local) -> R) -> R {
-        assert!(self.home.is_here(), "the ready tasks stay on their thread");
-        // SAFETY: only the home thread gets here, and `f` does not come back here, so this is the
-        // only reference.
+        assert!(self.home.is_here(), "the run queue must be accessed on its owning thread");
+        // SAFETY: only the owning thread gets here, and `f` does not reenter, so this is the only reference.
         let local = unsafe { &mut *self.local.get() };
         f(local)
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Vec<Runnable>>> {
-        // Nothing under the lock leaves the inbox half changed.
+        // Poisoning is harmless: no critical section leaves the inbox inconsistent.
         self.inbox.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Has the task polled, from any thread.
+    /// Schedules a task. May be called from any thread.
     ///
-    /// It captures nothing: otherwise async-task takes and drops one more reference at each wake.
+    /// This is a plain function, because with a capturing closure async-task takes and drops an extra reference on each
+    /// wakeup.
     pub(super) fn schedule(runnable: Runnable) {
         let queue = &runnable.metadata().queue;
         if !queue.home.is_here() {
             return Arc::clone(queue).post(runnable);
         }
-        // SAFETY: the task keeps its queue alive, and no other thread can end it while it is ready here.
+        // SAFETY: the task keeps its queue alive, and no other thread can free the task while it is queued here.
         let queue = unsafe { &*Arc::as_ptr(queue) };
         queue.with_local(|local| match local.is_closed {
             true => std::mem::forget(runnable),
@@ -130,7 +129,7 @@ impl Queue {
 
     fn post(self: Arc<Self>, runnable: Runnable) {
         match self.lock().as_mut() {
-            // Dropping it here would drop its future on a thread that is not its own.
+            // Leak the task. Dropping it here would drop its future on the wrong thread.
             None => return std::mem::forget(runnable),
             Some(inbox) => {
                 inbox.push(runnable);
@@ -142,34 +141,33 @@ impl Queue {
         }
     }
 
-    /// Wakes the shard if it sleeps. Called on any thread, after what is there for the shard has been
-    /// published.
+    /// Wakes the shard if it is asleep. May be called on any thread, after publishing the work.
     pub(super) fn ring(&self) {
-        // A look before the exchange: the line stays shared while the shard is awake.
+        // Load before swapping, so that the cache line stays shared while the shard is awake.
         if self.sleeps() && self.is_asleep.swap(false, Ordering::Relaxed) {
-            // The count overflows after more rings than a process lives.
+            // The eventfd counter cannot overflow within the life of a process.
             let written = rustix::io::write(&self.bell, &1u64.to_ne_bytes());
-            assert_eq!(written, Ok(8), "a shard cannot be woken");
+            assert_eq!(written, Ok(8), "failed to write the shard's wakeup eventfd");
         }
     }
 
-    /// Whether the shard sleeps and nobody has rung. Asked after what is there for it has been published.
+    /// Returns whether the shard is asleep and has not been woken. Call this after publishing the work.
     pub(super) fn sleeps(&self) -> bool {
         fence(Ordering::SeqCst);
         self.is_asleep.load(Ordering::Relaxed)
     }
 
-    /// The next of the shard's own tasks.
+    /// Pops the next ready internal task.
     pub(super) fn pop(&self) -> Option<Runnable> {
         self.with_local(|local| local.ready.pop_front())
     }
 
-    /// How many of the shard's own tasks are ready.
+    /// Returns the number of ready internal tasks.
     pub(super) fn len(&self) -> usize {
         self.with_local(|local| local.ready.len())
     }
 
-    /// Whether no task is ready here.
+    /// Returns whether no task is ready, ignoring the inbox.
     pub(super) fn is_empty(&self) -> bool {
         self.with_local(|local| local.ready.is_empty() && local.users.is_empty())
     }
@@ -178,33 +176,33 @@ impl Queue {
         self.has_mail.load(Ordering::Acquire)
     }
 
-    /// Moves what other threads have woken to the ready tasks.
+    /// Moves the tasks woken by other threads into the local queue.
     pub(super) fn take_mail(&self) {
         if !self.has_mail() {
             return;
         }
         let mut inbox = self.lock();
         self.has_mail.store(false, Ordering::Release);
-        // The inbox keeps its memory, so that the next sender allocates nothing under the lock.
+        // Keep the inbox's capacity, so that the next sender does not allocate under the lock.
         for runnable in inbox.iter_mut().flat_map(|inbox| inbox.drain(..)) {
             self.with_local(|local| local.push(runnable));
         }
     }
 
-    /// The shard is about to sleep: whoever publishes something from now on rings. True if no task has
-    /// come meanwhile.
+    /// Sets the sleep flag, so that any thread that publishes work from now on wakes the shard. Returns true if the
+    /// inbox is still empty.
     pub(super) fn falls_asleep(&self) -> bool {
         self.is_asleep.store(true, Ordering::Relaxed);
         fence(Ordering::SeqCst);
         !self.has_mail()
     }
 
-    /// The shard is awake, for whatever reason. A ringer that was faster wakes it once for nothing.
+    /// Clears the sleep flag. A concurrent waker may cause one spurious wakeup.
     pub(super) fn wakes_up(&self) {
         self.is_asleep.store(false, Ordering::Relaxed);
     }
 
-    /// Takes no more tasks; gives back those that are ready, to be dropped.
+    /// Closes the queue and returns the ready tasks for the caller to drop.
     pub(super) fn close(&self) -> Vec<Runnable> {
         let mail = self.lock().take();
         let mut left: Vec<_> = self.with_local(|local| {

@@ -1,5 +1,5 @@
-//! What the facade cannot show: cancellation, and what is held until the kernel is done. Through a
-//! ring and without.
+//! Tests of internals that the public API hides: cancellation, and resources held until completion. They run on both
+//! io_uring and epoll.
 
 use std::future::{Future, poll_fn};
 use std::net::SocketAddr;
@@ -36,7 +36,7 @@ fn on_a_shard<F: Future<Output = ()> + 'static>(test: fn() -> F) {
 fn this_shard() -> Shard {
     context::with(|context| match &context.engine {
         EngineHandle::Native(shard) => shard.clone(),
-        _ => unreachable!("this is a test of that engine"),
+        _ => unreachable!("the test runs on the native executor"),
     })
 }
 
@@ -44,20 +44,20 @@ fn operations() -> usize {
     this_shard().inner.operations.count()
 }
 
-/// Waits until the kernel has nothing of ours.
+/// Waits until no operation is in flight.
 async fn settled() {
     while operations() > 0 {
         yield_now().await;
     }
 }
 
-/// A directory on the disk that the build is on.
+/// Creates a temporary directory on the same disk as the build.
 fn scratch() -> tempfile::TempDir {
     let test = std::env::current_exe().unwrap();
     tempfile::tempdir_in(test.parent().unwrap()).unwrap()
 }
 
-/// A socket that never has anything to read.
+/// Returns a socket that never becomes readable.
 fn silent() -> Rc<OwnedFd> {
     let (fd, _addr) = crate::engine::sockets::listen(
         SocketAddr::from(([127, 0, 0, 1], 0)),
@@ -82,7 +82,7 @@ fn a_wait_that_is_given_up_is_cancelled_and_lets_its_socket_go() {
             let mut wait = Box::pin(wait_for(&socket, libc::POLLIN).end());
             assert!(poll!(&mut wait).is_pending());
             if round % 2 == 0 {
-                // In the kernel, or not yet submitted.
+                // Cover both submitted and not yet submitted operations.
                 yield_now().await;
             }
             drop(wait);
@@ -105,7 +105,7 @@ fn a_watch_tells_each_time_and_lets_its_socket_go_when_it_is_given_up() {
         for _ in 0..100 {
             let mut next = Box::pin(poll_fn(|cx| watch.poll_told(cx)));
             assert!(poll!(&mut next).is_pending());
-            // With the kernel from here on.
+            // Yield, so that the operation is submitted.
             yield_now().await;
             rustix::io::write(&rung, &1u64.to_ne_bytes()).unwrap();
             assert!(matches!(next.await, Told::Events(events) if events & 1 != 0));
@@ -124,18 +124,18 @@ fn a_cancellation_that_comes_late_meets_nobody() {
         let silent = silent();
         for _ in 0..200 {
             let operations = Rc::clone(&this_shard().inner.operations);
-            // Completed in the kernel, then given up, and only then read here.
+            // The operation completes in the kernel, is then abandoned, and only then is reaped.
             let completes = wait_for(&ready, libc::POLLOUT);
             operations.kernel().enter_without_waiting();
             drop(completes);
             operations.reap();
             assert_eq!(operations.count(), 0);
-            // Takes its place, before the cancellation is submitted.
+            // This operation reuses the slot before the cancellation is submitted.
             let mut next = Box::pin(wait_for(&silent, libc::POLLIN).end());
             for _ in 0..3 {
                 yield_now().await;
             }
-            assert!(poll!(&mut next).is_pending(), "cancelled for another");
+            assert!(poll!(&mut next).is_pending(), "a stale cancellation hit the new operation");
             drop(next);
             settled().await;
         }
@@ -169,13 +169,13 @@ fn what_is_read_into_is_kept_until_the_kernel_is_done() {
             let mut read = Box::pin(file.read(IoClass::ColdRead, 0, 1 << 20));
             assert!(poll!(&mut read).is_pending());
             drop(read);
-            assert_eq!(operations(), 1, "the kernel has it");
+            assert_eq!(operations(), 1, "the read is still in flight");
             settled().await;
         }
         let mut write = Box::pin(file.write(IoClass::Commit, 0, &buf));
         assert!(poll!(&mut write).is_pending());
         drop(write);
-        assert_eq!(buf.strong_refs(), 2, "the operation has one");
+        assert_eq!(buf.strong_refs(), 2, "the in-flight write holds a reference");
         settled().await;
         assert_eq!(buf.strong_refs(), 1);
     });
@@ -212,12 +212,12 @@ fn looking_on_stops_when_it_is_in_vain_and_begins_again_when_it_is_not() {
         spinning.came_after(10_000, spin);
         spinning.budget(spin) > 0
     });
-    assert!(needed.unwrap() < 20, "a few short gaps make up for it");
+    assert!(needed.unwrap() < 20, "a few short gaps should resume busy-polling");
 }
 
 #[test]
 fn what_did_not_fit_the_queue_is_submitted_before_the_shard_sleeps() {
-    // No timer is set here, so nothing but the last of them can wake the shard.
+    // No timer is set, so only the last operation can wake the shard.
     let (done, is_done) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
         on_a_shard(|| async {
@@ -236,5 +236,5 @@ fn what_did_not_fit_the_queue_is_submitted_before_the_shard_sleeps() {
         done.send(()).unwrap();
     });
     let waited = is_done.recv_timeout(Duration::from_secs(20));
-    waited.expect("it slept upon what was never submitted");
+    waited.expect("the shard slept with unsubmitted operations");
 }

@@ -1,8 +1,7 @@
-//! Who is woken when. The loop sleeps until the first of them.
+//! A shard's timer queue. The event loop sleeps until the earliest deadline.
 //!
-//! Nearly all timers are forgotten before they fire: those of timeouts. So to forget one only frees its
-//! entry; what is left of it in the order goes when its time comes, or when there is more of that than
-//! of timers.
+//! Most timers are timeouts that are cancelled before they fire, so cancelling only frees the slab entry. The stale
+//! heap entry is removed when it reaches the top, or when stale entries outnumber live timers.
 
 use std::cell::RefCell;
 use std::cmp::Reverse;
@@ -11,14 +10,14 @@ use std::task::Waker;
 
 use slab::Slab;
 
-/// A timer that is set.
+/// A handle to a pending timer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Timer {
     index: usize,
     number: u64,
 }
 
-/// The timers of a shard; as many as there are futures that wait for one.
+/// The timers of a shard, one per waiting future.
 #[derive(Default)]
 pub(super) struct Timers {
     state: RefCell<Deadlines>,
@@ -27,7 +26,7 @@ pub(super) struct Timers {
 #[derive(Default)]
 struct Deadlines {
     set: Slab<Entry>,
-    /// By time, then by who came first. Those that were forgotten are still in it.
+    /// A min-heap by deadline and then creation order. May contain cancelled timers.
     order: BinaryHeap<Reverse<(u64, u64, usize)>>,
     next_number: u64,
 }
@@ -37,7 +36,7 @@ struct Entry {
     waker: Waker,
 }
 
-/// What is left of forgotten timers in the order, at most, beside as much as there are timers.
+/// The heap is swept once stale entries exceed live timers by more than this.
 const FORGOTTEN_MAX: usize = 64;
 
 impl Deadlines {
@@ -80,7 +79,7 @@ impl Timers {
         Timer { index, number }
     }
 
-    /// The timer now wakes that one; false if it has fired.
+    /// Updates the timer's waker. Returns false if the timer has already fired.
     pub(super) fn renew(&self, timer: Timer, waker: &Waker) -> bool {
         let mut state = self.state.borrow_mut();
         if !state.is_set(timer) {
@@ -105,12 +104,12 @@ impl Timers {
         }
     }
 
-    /// When the first one fires.
+    /// Returns the earliest deadline.
     pub(super) fn next_nanos(&self) -> Option<u64> {
         self.state.borrow_mut().first().map(|(at, _)| at)
     }
 
-    /// Wakes all whose time has come.
+    /// Fires all timers that are due.
     pub(super) fn fire(&self, now_nanos: u64) {
         loop {
             let mut state = self.state.borrow_mut();
@@ -137,7 +136,7 @@ mod tests {
         for at in 0..10_000 {
             let timer = timers.set(1_000_000 + at, waker);
             timers.forget(timer);
-            assert!(!timers.renew(timer, waker), "it was forgotten");
+            assert!(!timers.renew(timer, waker), "the timer was cancelled");
         }
         assert!(timers.state.borrow().order.len() <= FORGOTTEN_MAX + 3);
         let first = timers.set(10, waker);
@@ -146,7 +145,7 @@ mod tests {
         assert!(!timers.renew(first, waker) && timers.renew(kept, waker));
         timers.fire(50);
         assert_eq!(timers.next_nanos(), None);
-        // The entry's next owner is not taken for it.
+        // Cancelling a stale handle must not affect the slot's next timer.
         let next = timers.set(60, waker);
         timers.forget(kept);
         assert!(timers.renew(next, waker));

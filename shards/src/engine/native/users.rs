@@ -1,9 +1,9 @@
-//! Whose ready tasks are polled next, when a shard has more to do than time.
+//! Fair scheduling of client tasks on an overloaded shard. Each client IP address is one flow.
 //!
-//! In the *first* [line](super::line) stand tasks that had done all they could when their last poll was
-//! over, in the *second* those that had more to do. The first goes first, but leaves the second a fifth
-//! of the time. So who asks now and then, however much in all, hardly waits for those who send without
-//! end, and these get on.
+//! There are two [`Line`]s. The *interactive* queue holds tasks that had run out of work at the end of their last poll.
+//! The *bulk* queue holds tasks that yielded with work left. The interactive queue has priority, but leaves a fifth of
+//! the time to the bulk queue. So request-response clients, however busy, rarely wait behind clients that send
+//! continuously, and the latter still make progress.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -14,28 +14,28 @@ use super::line::Line;
 
 pub(super) type Nanos = u64;
 
-/// What others are served at most before one whose last poll was long: it is not a user's to say how
-/// long that was, as a machine may stop in the middle of one.
+/// The most CPU time that other flows get ahead of a flow whose last poll was long. It is capped because the flow may
+/// not be at fault: the machine can pause in the middle of a poll.
 pub(super) const OWED_NANOS_MAX: Nanos = 20_000_000;
 
-/// How much longer the first line is served than the second, while both wait.
+/// The ratio of interactive to bulk CPU time while both queues have tasks.
 const FIRST_OVER_SECOND: Nanos = 4;
 
-/// See the module. `T` is a task that is ready.
+/// The scheduler for ready client tasks of type `T`.
 pub(super) struct Users<T> {
     users: Slab<User>,
     ids: BTreeMap<IpAddr, usize>,
     first: Line<T>,
     second: Line<T>,
-    /// How long the first line is served before it is the second's turn.
+    /// CPU time left for the interactive queue before the bulk queue runs again.
     owed_first: Nanos,
-    /// Who is being served, until that is charged.
+    /// The flow being served, until its poll has been charged.
     served: Option<Served>,
 }
 
 struct User {
     address: IpAddr,
-    /// As many as have not ended.
+    /// Number of live tasks.
     tasks: usize,
 }
 
@@ -59,7 +59,7 @@ impl<T> Default for Users<T> {
 }
 
 impl<T> Users<T> {
-    /// A task begins for the user with that address; its number until [`Users::leave`].
+    /// Registers a task for `address`. Returns the flow id, which is valid until [`Users::leave`].
     pub(super) fn join(&mut self, address: IpAddr) -> usize {
         let users = &mut self.users;
         let new = || users.insert(User { address, tasks: 0 });
@@ -68,10 +68,10 @@ impl<T> Users<T> {
         id
     }
 
-    /// A task of the user has ended, and is not ready any more.
+    /// Unregisters a task that has finished and is no longer queued.
     pub(super) fn leave(&mut self, id: usize) {
         self.users[id].tasks -= 1;
-        // What it is served now counts first.
+        // A flow that is being served is removed only after its poll has been charged.
         if self.served.is_none_or(|served| served.user != id) {
             self.forget_if_gone(id);
         }
@@ -86,12 +86,12 @@ impl<T> Users<T> {
         }
     }
 
-    /// Whether nobody has anything ready, but perhaps the one that is being served.
+    /// Returns whether no flow is waiting. The flow being served is not counted.
     pub(super) fn is_empty(&self) -> bool {
         self.first.is_empty() && self.second.is_empty()
     }
 
-    /// A task of the user is ready; with `more`, still.
+    /// Queues a ready task. `more` means that it yielded with work left, and selects the bulk queue.
     pub(super) fn push(&mut self, id: usize, task: T, more: bool) {
         match more {
             false => self.first.push(id, task),
@@ -99,7 +99,7 @@ impl<T> Users<T> {
         }
     }
 
-    /// The task whose turn it is. What its poll took is to be charged before the next is taken.
+    /// Returns the next task to poll. The caller must charge its poll before popping again.
     pub(super) fn pop(&mut self) -> Option<T> {
         let in_first = !self.first.is_empty() && (self.owed_first > 0 || self.second.is_empty());
         let line = match in_first {
@@ -111,7 +111,8 @@ impl<T> Users<T> {
         Some(task)
     }
 
-    /// [`Users::charge`], then [`Users::pop`]. A user for whom nobody waits owes nothing, and keeps its turn.
+    /// Calls [`Users::charge`] and then [`Users::pop`]. If no other flow is waiting, an interactive flow continues
+    /// without being charged.
     pub(super) fn pop_after(&mut self, took: Nanos) -> Option<T> {
         let alone = self
             .served
@@ -124,7 +125,7 @@ impl<T> Users<T> {
             })
     }
 
-    /// The poll of the task that was taken last took so long.
+    /// Charges the most recently popped task's flow for a poll that took `took`.
     pub(super) fn charge(&mut self, took: Nanos) {
         let Some(Served { user, in_first }) = self.served.take() else {
             return;
@@ -141,7 +142,7 @@ impl<T> Users<T> {
         self.forget_if_gone(user);
     }
 
-    /// All that are ready, when the shard ends.
+    /// Removes all ready tasks, at shard shutdown.
     pub(super) fn drain(&mut self) -> Vec<T> {
         self.first.drain().chain(self.second.drain()).collect()
     }
@@ -159,7 +160,7 @@ mod tests {
 
     #[test]
     fn who_asks_often_goes_before_those_who_always_want_more_and_these_get_on() {
-        // Two hundred that never rest, and one that asks for more than any of them gets.
+        // 200 always-busy flows, and one interactive flow that wants more CPU time than any of them gets.
         let mut users = Users::default();
         for number in 0..200 {
             let id = users.join(address(number));
@@ -180,10 +181,10 @@ mod tests {
                 users.push(user, user, true);
                 before += 1;
             }
-            assert!(before <= 1, "behind {before} polls");
+            assert!(before <= 1, "waited for {before} polls");
         }
         let more: u32 = served[..200].iter().sum();
-        assert!((1_200..=1_300).contains(&more), "{more} polls are a fifth");
+        assert!((1_200..=1_300).contains(&more), "bulk flows got {more} polls, expected a fifth of all");
         assert!(served[..200].iter().all(|polls| *polls >= 6), "{served:?}");
     }
 
@@ -197,7 +198,7 @@ mod tests {
         assert_eq!(users.drain().len(), 3);
         assert!(users.is_empty() && users.pop().is_none());
         users.leave(one);
-        // The last task of the other ends while it is polled.
+        // The other flow's last task finishes while it is being polled.
         users.push(other, 0, false);
         assert_eq!(users.pop(), Some(0));
         users.leave(other);

@@ -1,4 +1,4 @@
-//! What the kernel is asked to do for a shard, with all that it uses of ours meanwhile.
+//! The I/O operations that a shard can submit, with the resources they need while in flight.
 
 use std::ffi::CString;
 use std::os::fd::{FromRawFd, OwnedFd};
@@ -12,14 +12,13 @@ use super::file::OpenFile;
 use super::queue::Queue;
 use crate::buf::SharedBuf;
 
-/// An operation. `bytes` is the length of its buffer as the kernel takes it, `at` the place in the file.
+/// An I/O operation. `bytes` is the buffer length as passed to the kernel, and `at` is the file position.
 pub(super) enum Work {
-    /// Says once that the socket has one of these events, poll(2)'s bits.
+    /// A one-shot poll of the socket for `events` (poll(2) bits).
     Wait { socket: Rc<OwnedFd>, events: u32 },
-    /// Says each time that one of these events happens to the socket, until it is given up. Other events
-    /// may be told, too.
+    /// A multishot poll that reports `events` on the socket until it is cancelled. It may also report other events.
     Watch { socket: Rc<OwnedFd>, events: u32 },
-    /// Wakes another shard. Only through a ring.
+    /// Wakes another shard. Supported only by io_uring.
     Bell(Arc<Queue>),
     /// Reads into the buffer.
     Read {
@@ -35,9 +34,9 @@ pub(super) enum Work {
         buf: SharedBuf,
         bytes: u32,
     },
-    /// Makes durable what had been written before.
+    /// Makes previously completed writes durable (fdatasync).
     Sync { file: Rc<OpenFile> },
-    /// The last two in one go, where [`Kernel::writes_and_syncs_at_once`].
+    /// A write followed by a sync, as one operation. Requires [`Kernel::writes_and_syncs_at_once`].
     ///
     /// [`Kernel::writes_and_syncs_at_once`]: super::kernel::Kernel::writes_and_syncs_at_once
     WriteAndSync {
@@ -45,10 +44,10 @@ pub(super) enum Work {
         at: u64,
         buf: SharedBuf,
         bytes: u32,
-        /// When the write had ended, by [`host::now_nanos`](crate::engine::host::now_nanos).
+        /// The time at which the write completed, from [`host::now_nanos`](crate::engine::host::now_nanos).
         written_nanos: Box<AtomicU64>,
     },
-    /// Opens a file for direct I/O. What comes of it is a descriptor.
+    /// Opens a file for direct I/O. The result is a descriptor.
     Open { path: CString, flags: i32 },
 }
 
@@ -57,12 +56,12 @@ impl Work {
         !matches!(self, Work::Wait { .. } | Work::Watch { .. } | Work::Bell(_))
     }
 
-    /// It is done, and nobody waits for it.
+    /// Cleans up a completed operation whose future was dropped. Closes the descriptor of a successful open.
     pub(super) fn forget(self, result: i32) {
         if let Work::Open { .. } = self
             && result >= 0
         {
-            // SAFETY: the kernel has just made this descriptor, and told nobody else of it.
+            // SAFETY: the kernel has just created this descriptor, and nothing else owns it.
             drop(unsafe { OwnedFd::from_raw_fd(result) });
         }
     }

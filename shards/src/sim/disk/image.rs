@@ -1,35 +1,33 @@
-//! One file's bytes twice over: as programs see them, and as they would be found after a power
-//! cut.
+//! A simulated file's contents in two versions: as programs see them, and as they would be after a power loss.
 //!
-//! A change (a completed write, a truncation) shows in the view at once and waits in
-//! `unsynced` until a sync that was submitted after it covers it. Changes carry the disk's sequence
-//! number; durable blocks remember the number of the change that they hold, so that an older
-//! change which a cut happens to keep never overwrites a newer durable one.
+//! A change (a completed write or a truncation) is visible immediately, and stays in `unsynced` until a later-submitted
+//! sync covers it. Each change carries the disk's sequence number, and each durable block records the number of its
+//! change. So an older change that survives a power loss never overwrites a newer durable one.
 //!
-//! Model of a cut, for each unsynced change on its own: lost, kept, or torn, whole blocks or
-//! single sectors at a time. Overlapping changes land in the order in which they completed: the
-//! device's cache is coherent. A sector-torn block may become unreadable until it is written again,
-//! or until the machine has been off once more: weak sectors come back, with what was written.
+//! On a power loss, each unsynced change is independently lost, kept, or torn at block or sector granularity.
+//! Overlapping changes are applied in completion order, because the device cache is coherent. A block torn between
+//! sectors may become unreadable until it is rewritten. It may also become readable again, with the written data, after
+//! another power loss.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::sim::rng::Rng;
 
-/// What direct I/O is aligned to, and the unit in which files are stored.
+/// The direct I/O alignment, and the unit in which files are stored.
 pub(crate) const BLOCK_BYTES: usize = 4096;
-/// What a device writes atomically.
+/// The unit that a device writes atomically.
 const SECTOR_BYTES: usize = 512;
-/// In how many of a thousand cases a block torn by sectors cannot be read any more.
+/// The probability, in thousandths, that a block torn between sectors becomes unreadable.
 const UNREADABLE_OF_1000: u64 = 125;
 
 /// 4 KiB of a file. A block that is in no map is a hole and reads as zeros.
 #[derive(Clone, Debug)]
 pub(crate) enum Block {
-    /// Written, with zeros: kept without memory, since write-ahead logs are zero-filled.
+    /// A block written with zeros. Stored without memory, because WAL files are zero-filled.
     Zero,
     Data(Arc<[u8]>),
-    /// Reads fail until it is written again.
+    /// A block whose reads fail until it is rewritten.
     Unreadable,
 }
 
@@ -43,7 +41,7 @@ impl Block {
         }
     }
 
-    /// Its bytes; none if it cannot be read.
+    /// Returns the block's bytes, or `None` if it is unreadable.
     fn to_bytes(block: Option<&Block>) -> Option<Vec<u8>> {
         match block {
             None | Some(Block::Zero) => Some(vec![0; BLOCK_BYTES]),
@@ -68,7 +66,8 @@ enum Change {
 #[derive(Debug)]
 struct Unsynced {
     seq: u64,
-    /// A sync over it failed: the kernel has dropped the pages, and no later sync covers it.
+    /// Whether a sync that covered this change failed. The kernel has then dropped the pages, and no later sync covers
+    /// it.
     abandoned: bool,
     change: Change,
 }
@@ -79,7 +78,7 @@ struct Durable {
     seq: u64,
 }
 
-/// The bytes of one file, as seen and as durable.
+/// The visible and the durable contents of one file.
 #[derive(Debug, Default)]
 pub(crate) struct FileImage {
     view: BTreeMap<u64, Block>,
@@ -88,14 +87,14 @@ pub(crate) struct FileImage {
     durable_bytes: u64,
     durable_bytes_seq: u64,
     unsynced: Vec<Unsynced>,
-    /// Torn blocks that cannot be read, and what they may hold when they can be again.
+    /// Torn, unreadable blocks, with the data that they hold if they become readable again.
     weak: BTreeMap<u64, Block>,
-    /// Space taken by `preallocate`, from the file's start.
+    /// Number of blocks allocated by `preallocate`, from the start of the file.
     reserved_blocks: u64,
     allocated_blocks: u64,
 }
 
-/// What a cut does to one change.
+/// The effect of a power loss on one unsynced change.
 #[derive(Clone, Copy)]
 enum Fate {
     Lost,
@@ -124,7 +123,7 @@ impl FileImage {
         self.allocated_blocks * BLOCK_BYTES as u64
     }
 
-    /// How much more space a write at `pos` would take.
+    /// Returns the additional space that a write of `len` bytes at `pos` would allocate.
     pub(crate) fn missing_bytes(&self, pos: u64, len: u64) -> u64 {
         let first = pos / BLOCK_BYTES as u64;
         let end = (pos + len).div_ceil(BLOCK_BYTES as u64);
@@ -136,7 +135,8 @@ impl FileImage {
         (end - from - there) * BLOCK_BYTES as u64
     }
 
-    /// Reads from the view: short only at the end of the file; none if a block is unreadable.
+    /// Reads the visible contents. The result is short only at the end of the file, and `None` if a block is
+    /// unreadable.
     pub(crate) fn read(&self, pos: u64, len: usize) -> Option<Vec<u8>> {
         let end = self.view_bytes.min(pos.saturating_add(len as u64));
         if pos >= end {
@@ -157,7 +157,7 @@ impl FileImage {
         Some(out)
     }
 
-    /// A completed write of whole blocks.
+    /// Applies a completed write of whole blocks.
     pub(crate) fn write(&mut self, seq: u64, pos: u64, data: &[u8]) {
         self.allocated_blocks += self.missing_bytes(pos, data.len() as u64) / BLOCK_BYTES as u64;
         let first = pos / BLOCK_BYTES as u64;
@@ -191,7 +191,7 @@ impl FileImage {
         self.push(seq, Change::Truncate { bytes });
     }
 
-    /// Takes the space up to `bytes`; the file's length stays as it is.
+    /// Allocates space up to `bytes` without changing the file's length.
     pub(crate) fn preallocate(&mut self, bytes: u64) {
         let upto = bytes.div_ceil(BLOCK_BYTES as u64);
         if upto > self.reserved_blocks {
@@ -224,7 +224,7 @@ impl FileImage {
         }
     }
 
-    /// Makes durable the one change numbered `seq` and nothing else, as a write with O_DSYNC does.
+    /// Makes only change `seq` durable, like a write with O_DSYNC.
     pub(crate) fn sync_only(&mut self, seq: u64) {
         if let Some(at) = self
             .unsynced
@@ -236,7 +236,7 @@ impl FileImage {
         }
     }
 
-    /// A sync that failed: what it covered may or may not survive, and never will for sure.
+    /// Applies a failed sync. The changes that it covered may survive a power loss, but can never be made durable.
     pub(crate) fn abandon(&mut self, covered: u64) {
         for unsynced in &mut self.unsynced {
             unsynced.abandoned |= unsynced.seq <= covered;
@@ -292,8 +292,8 @@ impl FileImage {
         self.durable_bytes_seq = seq;
     }
 
-    /// Runs of neighbouring blocks that are durable and that no unsynced change touches which came
-    /// after them. Holes and zeros end a run.
+    /// Returns the contiguous ranges of durable blocks that no later unsynced change touches. Holes and zero blocks end
+    /// a range.
     pub(crate) fn sure_runs(&self) -> Vec<Vec<u8>> {
         let mut end = self.durable_bytes.div_ceil(BLOCK_BYTES as u64);
         let mut unsure: Vec<(u64, u64, u64)> = Vec::new();
@@ -332,8 +332,8 @@ impl FileImage {
         runs
     }
 
-    /// The power fails: every unsynced change meets its own fate, and what is then durable is
-    /// what the next start sees.
+    /// Applies a power loss. Each unsynced change gets a random outcome, and the resulting durable contents become the
+    /// visible ones.
     pub(crate) fn cut(&mut self, rng: &mut Rng) {
         self.weak_come_back(rng);
         for unsynced in std::mem::take(&mut self.unsynced) {
@@ -394,7 +394,7 @@ impl FileImage {
         }
     }
 
-    /// Some blocks that could not be read can be now.
+    /// Makes a random subset of the torn, unreadable blocks readable again.
     fn weak_come_back(&mut self, rng: &mut Rng) {
         for (index, block) in std::mem::take(&mut self.weak) {
             let Some(durable) = self.durable.get_mut(&index) else {
@@ -424,7 +424,7 @@ impl FileImage {
         }
     }
 
-    /// Flips bits where they lie, behind every program's back. False beyond the end.
+    /// Silently flips the `mask` bits at `offset`. Returns false if that is beyond the end of the file.
     pub(crate) fn corrupt(&mut self, offset: u64, mask: u8) -> bool {
         if offset >= self.view_bytes {
             return false;
@@ -447,7 +447,7 @@ impl FileImage {
         true
     }
 
-    /// Makes the block at `offset` fail its reads until it is written again.
+    /// Makes reads of the block at `offset` fail until it is rewritten.
     pub(crate) fn make_unreadable(&mut self, offset: u64) {
         let index = offset / BLOCK_BYTES as u64;
         self.view.insert(index, Block::Unreadable);
@@ -456,7 +456,7 @@ impl FileImage {
         }
     }
 
-    /// Puts back what the block at `offset` held, behind every program's back. False beyond the end.
+    /// Silently replaces the contents of the block at `offset`. Returns false if that is beyond the end of the file.
     pub(crate) fn restore(&mut self, offset: u64, bytes: &[u8]) -> bool {
         if offset >= self.view_bytes {
             return false;
@@ -477,7 +477,8 @@ impl FileImage {
     }
 }
 
-/// Some sectors of `new` over `old`; unreadable at times, as a block torn within is on some disks.
+/// Returns `old` with random sectors replaced from `new`. The result is sometimes unreadable, as torn blocks are on
+/// some disks.
 fn tear(old: Option<&Block>, new: &Block, rng: &mut Rng) -> Block {
     let (Some(mut bytes), Some(new_bytes)) = (Block::to_bytes(old), Block::to_bytes(Some(new)))
     else {
@@ -498,7 +499,7 @@ fn tear(old: Option<&Block>, new: &Block, rng: &mut Rng) -> Block {
     Block::new(&bytes)
 }
 
-/// What a shrinking truncation leaves of its last block reads as zeros if the file grows again.
+/// Zeroes the rest of the last block after a shrinking truncation, so that it reads as zeros if the file grows again.
 fn zero_tail<T>(
     map: &mut BTreeMap<u64, T>,
     bytes: u64,

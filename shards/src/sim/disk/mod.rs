@@ -1,7 +1,6 @@
-//! The model disk: files, names, descriptors and locks, and what each operation does to them.
+//! The simulated disk: files, directories, descriptors and locks, and the effect of each operation on them.
 //!
-//! It knows no time and no tasks: `crate::sim::io` decides when an operation is carried out, or
-//! that it never is. Everything here happens at one instant.
+//! Every operation here is instantaneous. `crate::sim::io` decides when, and whether, an operation is performed.
 
 mod image;
 mod names;
@@ -23,11 +22,11 @@ pub(crate) use self::op::{Fd, Op, Output};
 use super::rng::Rng;
 use super::world::ProcessId;
 
-/// How many names may be removed before what has become unreachable is looked for and forgotten;
-/// with many files it is as many as there are, so that looking costs little a removal.
+/// Number of unlinks between two garbage collections of unreachable files. With more files than this, the file count is
+/// used instead, which keeps the amortized cost low.
 const GARBAGE_MAX: usize = 64;
 
-/// Who performs what a dead process left in flight.
+/// The pseudo process that performs the operations left in flight by a dead process.
 const ORPHANED: ProcessId = ProcessId::MAX;
 
 #[derive(Debug)]
@@ -36,12 +35,12 @@ struct Descriptor {
     owner: ProcessId,
     path: PathBuf,
     write: bool,
-    /// Operations that the kernel still holds: the file stays open, and locked, until they end.
+    /// Number of in-flight operations. The file stays open and locked until they complete.
     in_flight: u32,
     closed: bool,
 }
 
-/// A file with what keeps it there.
+/// A file and the references that keep it alive.
 #[derive(Debug, Default)]
 struct File {
     image: FileImage,
@@ -50,7 +49,7 @@ struct File {
 }
 
 impl File {
-    /// The space of a removed file is free once nothing has it open, durable or not.
+    /// Returns the space used. An unlinked file's space is free once it is closed, even if the unlink is not durable.
     fn used_bytes(&self) -> u64 {
         if self.named || self.descriptors > 0 {
             self.image.allocated_bytes()
@@ -66,12 +65,11 @@ pub(crate) struct Disk {
     names: Names,
     files: BTreeMap<Ino, File>,
     descriptors: BTreeMap<Fd, Descriptor>,
-    /// The descriptor that has each locked file's flock.
+    /// The descriptor that holds each locked file's flock.
     locks: BTreeMap<Ino, Fd>,
     next_ino: Ino,
     next_fd: Fd,
-    /// The number of the last change that was carried out. A sync covers up to what this was
-    /// when it was submitted.
+    /// The sequence number of the last applied change. A sync covers the changes up to the value at its submission.
     seq: u64,
     capacity_bytes: u64,
     used_bytes: u64,
@@ -94,7 +92,7 @@ impl Disk {
         }
     }
 
-    /// What a sync that is submitted now will cover.
+    /// Returns the sequence number up to which a sync submitted now would cover changes.
     pub(crate) fn seq(&self) -> u64 {
         self.seq
     }
@@ -120,7 +118,7 @@ impl Disk {
         self.capacity_bytes.saturating_sub(self.used_bytes)
     }
 
-    /// The path that an operation is about, as it was given or opened.
+    /// Returns an operation's path, or the path with which its descriptor was opened.
     pub(crate) fn path_of(&self, op: &Op) -> PathBuf {
         match (op.path(), op.fd()) {
             (Some(path), _) => path.to_owned(),
@@ -133,7 +131,7 @@ impl Disk {
         }
     }
 
-    /// Carries an operation of `process` out.
+    /// Performs an operation for `process`.
     pub(crate) fn perform(&mut self, op: &Op, process: ProcessId) -> io::Result<Output> {
         match op {
             Op::Open {
@@ -181,7 +179,7 @@ impl Disk {
         }
     }
 
-    /// What is left of an operation that died with its process: a removal may get part of the way.
+    /// Performs an operation whose process has died. A recursive removal may complete only in part.
     pub(crate) fn perform_orphaned(&mut self, op: &Op, rng: &mut Rng) {
         let ended = match op {
             Op::RemoveDirAll { path } => {
@@ -190,7 +188,7 @@ impl Disk {
             }
             other => self.perform(other, ORPHANED),
         };
-        // Nobody is left to hear how it went.
+        // No process is left to receive the descriptor.
         if let Ok(Output::Fd(fd)) = ended {
             self.close(fd);
         }
@@ -352,7 +350,7 @@ impl Disk {
         self.remove_dir_all(path, 1)
     }
 
-    /// Removes a tree name by name from its leaves, and stops after `names_max` of them.
+    /// Removes a directory tree, leaves first, and stops after `names_max` entries.
     fn remove_dir_all(&mut self, path: &Path, names_max: usize) -> io::Result<Output> {
         let (dir, name) = self.names.parent(path)?;
         let top = self.names.resolve(path)?;
@@ -376,7 +374,7 @@ impl Disk {
         Ok(Output::Done)
     }
 
-    /// Takes the flock for a descriptor: false if another one has it.
+    /// Takes the flock for a descriptor. Returns false if another descriptor holds it.
     pub(crate) fn try_lock(&mut self, fd: Fd) -> io::Result<bool> {
         let descriptor = self
             .descriptors
@@ -385,7 +383,7 @@ impl Disk {
         Ok(*self.locks.entry(descriptor.ino).or_insert(fd) == fd)
     }
 
-    /// The kernel takes or returns its hold on the descriptor of an operation.
+    /// Records that an in-flight operation references `fd`, until `end` is called.
     pub(crate) fn begin(&mut self, fd: Fd) {
         if let Some(descriptor) = self.descriptors.get_mut(&fd) {
             descriptor.in_flight += 1;
@@ -406,7 +404,7 @@ impl Disk {
         }
     }
 
-    /// All descriptors of a process that ends; each as soon as nothing of it is in flight.
+    /// Closes all descriptors of an exiting process, each as soon as it has no operation in flight.
     pub(crate) fn close_all(&mut self, owner: ProcessId) {
         let mine = self
             .descriptors
@@ -438,7 +436,7 @@ impl Disk {
         }
     }
 
-    /// Changes what keeps a file there, and accounts for its space. Directories take none.
+    /// Changes a file's references and updates the space accounting. Directories use no space.
     fn update(&mut self, ino: Ino, change: impl FnOnce(&mut File)) {
         if let Some(file) = self.files.get_mut(&ino) {
             self.used_bytes -= file.used_bytes();
@@ -455,7 +453,7 @@ impl Disk {
         self.garbage = 0;
     }
 
-    /// The power fails. What was in flight has been carried out or dropped before.
+    /// Applies a power loss. In-flight operations must already have been performed or dropped.
     pub(crate) fn cut(&mut self, rng: &mut Rng) {
         self.descriptors.clear();
         self.locks.clear();
@@ -470,7 +468,7 @@ impl Disk {
         self.used_bytes = self.files.values().map(File::used_bytes).sum();
     }
 
-    /// Looks at a file from outside, as with the machine off. None if it is not there.
+    /// Accesses a file directly, bypassing descriptors. Returns `None` if it does not exist.
     pub(crate) fn inspect<R>(
         &mut self,
         path: &Path,
@@ -480,19 +478,19 @@ impl Disk {
         self.files.get_mut(&ino).map(|file| look(&mut file.image))
     }
 
-    /// Whether `look` takes any run of bytes that a power cut now could not take.
+    /// Returns whether `look` accepts any contiguous byte range that would survive a power loss now.
     pub(crate) fn any_sure_run(&self, mut look: impl FnMut(&[u8]) -> bool) -> bool {
         let sure = self.names.sure_files().into_iter();
         let mut files = sure.filter_map(|ino| self.files.get(&ino));
         files.any(|file| file.image.sure_runs().iter().any(|run| look(run)))
     }
 
-    /// Whether a power cut now would change nothing.
+    /// Returns whether a power loss now would change nothing.
     pub(crate) fn is_synced(&self) -> bool {
         self.names.is_synced() && self.files.values().all(|file| file.image.is_synced())
     }
 
-    /// Of a failed sync: what it covered is not durable and never will be for sure.
+    /// Applies a failed sync: the changes that it covered can never be made durable.
     pub(crate) fn abandon(&mut self, fd: Fd, covers: u64) {
         if let Ok(file) = self.file(fd) {
             file.abandon(covers);

@@ -1,10 +1,9 @@
-//! Directories: which names there are, as seen and as durable.
+//! The simulated directory tree, in a visible and a durable version.
 //!
-//! Each change of a name (a creation, a rename, a removal) shows at once and is durable only when
-//! a sync of its directory, submitted after it, has covered it. Until then a cut keeps or loses
-//! it on its own, whatever became of the changes before it. A rename is one change and never torn
-//! into its halves (file systems journal it as one); between two directories it takes a sync of
-//! both to be sure of it. Syncing a file says nothing about its name.
+//! A creation, rename or removal is visible immediately, but is durable only once a later-submitted sync of its
+//! directory covers it. Until then, a power loss keeps or loses it independently of earlier changes. A rename is
+//! atomic, because file systems journal it as one change; a rename between directories needs a sync of both. Syncing a
+//! file does not make its directory entry durable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -14,10 +13,10 @@ use rustix::io::Errno;
 
 use crate::sim::rng::Rng;
 
-/// A file or directory, whatever its names.
+/// An inode number, which identifies a file or directory.
 pub(crate) type Ino = u64;
 
-/// The root directory, which is always there.
+/// The root directory, which always exists.
 pub(crate) const ROOT: Ino = 1;
 
 #[derive(Debug, Default)]
@@ -46,7 +45,7 @@ enum Change {
 }
 
 impl Change {
-    /// The names that it changes in `dir`.
+    /// Returns the names that this change affects in `dir`.
     fn names_in(&self, dir: Ino) -> Vec<&str> {
         let all = match self {
             Change::Link { dir, name, .. } | Change::Unlink { dir, name, .. } => {
@@ -62,7 +61,7 @@ impl Change {
 #[derive(Debug)]
 struct Unsynced {
     change: Change,
-    /// The directories whose sync it still needs.
+    /// The directories that must still be synced to make the change durable.
     needs: BTreeSet<Ino>,
 }
 
@@ -79,8 +78,8 @@ pub(crate) fn error(errno: Errno) -> io::Error {
     io::Error::from_raw_os_error(errno.raw_os_error())
 }
 
-/// The names along a path. Relative paths start at the root too: a simulated process has no
-/// other working directory.
+/// Splits a path into its components. Relative paths also start at the root, which is every simulated process's working
+/// directory.
 fn components(path: &Path) -> io::Result<Vec<&str>> {
     let mut names = Vec::new();
     for component in path.components() {
@@ -119,14 +118,14 @@ impl Names {
             .ok_or_else(|| error(Errno::NOENT))
     }
 
-    /// What `path` names.
+    /// Returns the inode at `path`.
     pub(crate) fn resolve(&self, path: &Path) -> io::Result<Ino> {
         components(path)?
             .into_iter()
             .try_fold(ROOT, |dir, name| self.child(dir, name))
     }
 
-    /// The directory that holds `path`'s last name, and that name.
+    /// Returns the parent directory of `path` and the last component.
     pub(crate) fn parent(&self, path: &Path) -> io::Result<(Ino, String)> {
         let mut names = components(path)?;
         let last = names.pop().ok_or_else(|| error(Errno::BUSY))?;
@@ -140,7 +139,7 @@ impl Names {
         }
     }
 
-    /// What a directory holds, in order of name.
+    /// Returns a directory's entries, sorted by name.
     pub(crate) fn list(&self, dir: Ino) -> io::Result<Vec<(String, Ino)>> {
         let dir = self.dirs.get(&dir).ok_or_else(|| error(Errno::NOTDIR))?;
         Ok(dir
@@ -150,7 +149,7 @@ impl Names {
             .collect())
     }
 
-    /// The files whose whole paths are durable and stay so, whatever a cut keeps or loses.
+    /// Returns the files whose entire path would survive any power loss.
     pub(crate) fn sure_files(&self) -> Vec<Ino> {
         let mut files = Vec::new();
         let mut open = vec![ROOT];
@@ -188,7 +187,7 @@ impl Names {
         self.unsynced.insert(seq, Unsynced { change, needs });
     }
 
-    /// Gives `ino` a name that is not taken.
+    /// Links `ino` into `dir` under a name that must be free.
     pub(crate) fn link(&mut self, seq: u64, dir: Ino, name: &str, ino: Ino, is_dir: bool) {
         let before = self.view(dir).insert(name.to_owned(), ino);
         assert!(before.is_none(), "the name was free");
@@ -205,7 +204,7 @@ impl Names {
         );
     }
 
-    /// Takes a name away.
+    /// Removes a directory entry.
     pub(crate) fn unlink(&mut self, seq: u64, dir: Ino, name: &str) -> io::Result<Ino> {
         let ino = self.child(dir, name)?;
         self.view(dir).remove(name);
@@ -220,7 +219,7 @@ impl Names {
         Ok(ino)
     }
 
-    /// Moves a name over another one. Returns what lost its name by that.
+    /// Renames an entry. Returns the inode that it replaced, if any.
     pub(crate) fn rename(&mut self, seq: u64, from: &Path, to: &Path) -> io::Result<Option<Ino>> {
         let from = self.parent(from)?;
         let to = self.parent(to)?;
@@ -247,9 +246,8 @@ impl Names {
         Ok(replaced)
     }
 
-    /// Makes durable the names of `dir` that were changed up to and including `covered`. What
-    /// becomes durable takes along the earlier changes of the same name: no journal holds a name's
-    /// later change without its earlier one.
+    /// Makes the changes to `dir` up to and including `covered` durable. Earlier changes to the same name become
+    /// durable too, because a journal never holds a later change without the earlier one.
     pub(crate) fn sync(&mut self, dir: Ino, covered: u64) {
         let Some(mine) = self.by_dir.get_mut(&dir) else {
             return;
@@ -278,8 +276,8 @@ impl Names {
         }
     }
 
-    /// Every unsynced name is kept or lost by chance; what is then durable is what the next start
-    /// sees.
+    /// Applies a power loss. Each unsynced change is randomly kept or lost, and the resulting durable tree becomes the
+    /// visible one.
     pub(crate) fn cut(&mut self, rng: &mut Rng) {
         self.by_dir.clear();
         for unsynced in std::mem::take(&mut self.unsynced).into_values() {
@@ -326,7 +324,7 @@ impl Names {
         }
     }
 
-    /// Everything that has a name now, could have one after a cut, or is about to lose one.
+    /// Returns all inodes that are linked now, could be linked after a power loss, or have an unsynced unlink.
     pub(crate) fn reachable(&self) -> BTreeSet<Ino> {
         let mut reached = BTreeSet::from([ROOT]);
         for unsynced in self.unsynced.values() {
@@ -349,16 +347,16 @@ impl Names {
         reached
     }
 
-    /// Everything that has a name now.
+    /// Returns all inodes that are linked now.
     pub(crate) fn named(&self) -> BTreeSet<Ino> {
-        // A removed directory keeps no names: it was empty, or its names went first.
+        // A removed directory has no entries: it was empty, or they were removed first.
         self.dirs
             .values()
             .flat_map(|dir| dir.view.values().copied())
             .collect()
     }
 
-    /// Forgets directories that nothing can reach any more.
+    /// Drops unreachable directories.
     pub(crate) fn retain(&mut self, reachable: &BTreeSet<Ino>) {
         self.dirs.retain(|ino, _| reachable.contains(ino));
         self.by_dir.retain(|_, changes| !changes.is_empty());

@@ -1,13 +1,13 @@
-//! What can be asked of the disk, and what comes back.
+//! The operations of the simulated disk, and their results.
 
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
-/// A descriptor's number, never used twice in a simulation.
+/// A file descriptor number, never reused within a simulation.
 pub(crate) type Fd = u64;
 
-/// A kind of disk operation, to choose which ones a fault or a cut is for.
+/// A kind of disk operation, used to select the targets of an injected fault or crash.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum IoKind {
     /// `File::open`, also when it creates.
@@ -44,7 +44,7 @@ pub enum IoKind {
     Free,
 }
 
-/// One operation.
+/// A disk operation and its arguments.
 #[derive(Clone, Debug)]
 pub(crate) enum Op {
     Open {
@@ -52,15 +52,15 @@ pub(crate) enum Op {
         create_new: bool,
         write: bool,
     },
-    /// `then_sync`: is followed by a sync of the file before it counts as done.
+    /// With `then_sync`, the write is followed by a sync of the file before it completes.
     Write {
         fd: Fd,
         pos: u64,
         data: Bytes,
         then_sync: bool,
     },
-    /// `covers`: the disk's sequence number when it was submitted; `only`: covers the change of
-    /// just that number.
+    /// `covers` is the disk's sequence number at submission. With `only`, the sync covers just the change with that
+    /// number.
     Sync {
         fd: Fd,
         covers: u64,
@@ -113,7 +113,7 @@ pub(crate) enum Op {
     },
 }
 
-/// What an operation answers.
+/// The result of a successful operation.
 #[derive(Debug)]
 pub(crate) enum Output {
     Done,
@@ -121,7 +121,7 @@ pub(crate) enum Output {
     Bytes(Bytes),
     Number(u64),
     Flag(bool),
-    /// Names, each with whether it is a directory.
+    /// Directory entries, each with a flag that is true for directories.
     Entries(Vec<(String, bool)>),
     /// Free and total bytes.
     Space(u64, u64),
@@ -177,7 +177,7 @@ impl Op {
         }
     }
 
-    /// Whether the disk differs after it, so that it matters if it lands after its process's end.
+    /// Returns whether the operation modifies the disk, and so matters if it completes after its process has exited.
     pub(crate) fn changes_the_disk(&self) -> bool {
         match self.kind() {
             IoKind::Open => matches!(
@@ -201,7 +201,7 @@ impl Op {
         }
     }
 
-    /// How many bytes move, for the time it takes and the trace.
+    /// Returns the number of bytes transferred, for the latency model and the trace.
     pub(crate) fn bytes(&self) -> usize {
         match self {
             Op::Write { data, .. } => data.len(),

@@ -1,4 +1,4 @@
-//! The simulated engine: directories and names.
+//! The simulated engine's directory operations.
 
 use std::io;
 use std::path::Path;
@@ -8,7 +8,7 @@ use crate::dir::Entry;
 use crate::sim::disk::{Op, Output};
 
 fn unexpected(output: &Output) -> ! {
-    unreachable!("the disk answered another question: {output:?}")
+    unreachable!("unexpected result type for this disk operation: {output:?}")
 }
 
 async fn done(op: Op) -> io::Result<()> {
@@ -90,7 +90,7 @@ pub(crate) async fn exists(path: &Path) -> io::Result<bool> {
     }
 }
 
-/// A simulated disk makes no copies.
+/// Returns a constant id, because files on the simulated disk are never copied.
 pub(crate) async fn identity(path: &Path) -> io::Result<u128> {
     match exists(path).await? {
         true => Ok(1),

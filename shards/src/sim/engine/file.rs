@@ -28,7 +28,7 @@ impl Drop for Descriptor {
 }
 
 fn unexpected(output: &Output) -> ! {
-    unreachable!("the disk answered another question: {output:?}")
+    unreachable!("unexpected result type for this disk operation: {output:?}")
 }
 
 impl File {
@@ -58,7 +58,7 @@ impl File {
         }
     }
 
-    /// Without a kernel it answers for itself.
+    /// Returns `self`, which implements the descriptor calls directly in the simulator.
     pub(crate) fn descriptor(&self) -> &Self {
         self
     }

@@ -1,4 +1,4 @@
-//! What the facade dispatches to under `sim`; see `crate::engine` for what is asked of it.
+//! The simulated engine. See `crate::engine` for the interface that it implements.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -26,7 +26,7 @@ pub(crate) struct Shard {
 }
 
 impl Shard {
-    /// The shard that runs this code.
+    /// Returns the current shard.
     ///
     /// # Panics
     /// Outside a simulated shard.
@@ -71,12 +71,12 @@ impl Shard {
         }
     }
 
-    /// Unwinds to the simulation's loop, which then ends the process as a kill does.
+    /// Unwinds to the simulation's loop, which then terminates the process as if it had been killed.
     pub(crate) fn fatal(&self, reason: &str) -> ! {
         ProcessEnds::unwind(reason)
     }
 
-    /// Begins a disk operation.
+    /// Submits a disk operation.
     pub(super) fn submit(&self, op: Op) -> IoFuture {
         let (id, is_cut) = self.shared.world(|world| {
             let id = world.io_submit(self.process(), op);
@@ -84,14 +84,14 @@ impl Shard {
         });
         let future = IoFuture::new(Arc::clone(&self.shared), id);
         if is_cut {
-            // It ends at this very operation: the rest of the poll must not happen.
-            ProcessEnds::unwind("cut at a chosen operation");
+            // The scheduled crash is at this operation, so the rest of the poll must not run.
+            ProcessEnds::unwind("crash injected at a disk operation");
         }
         future
     }
 }
 
-/// Wakes its task at an instant.
+/// A future that completes at a virtual instant.
 pub(crate) struct Sleep {
     shared: Arc<Shared>,
     at: u64,

@@ -94,7 +94,7 @@ pub(crate) struct Stream {
     socket: Socket,
 }
 
-/// A connection being opened, given up when dropped.
+/// A connection attempt, aborted when dropped.
 struct Connecting {
     shared: Arc<Shared>,
     conn: Option<ConnId>,
@@ -143,7 +143,7 @@ impl Stream {
         shared.world(|world| world.net_read(*conn, *side, cx.waker(), buf))
     }
 
-    /// Without a kernel it answers for itself.
+    /// Returns `self`, which implements the descriptor calls directly in the simulator.
     pub(crate) fn descriptor(&self) -> &Self {
         self
     }

@@ -1,6 +1,5 @@
-//! The simulated engine: memory that a kill leaves. A power cut takes it, or if its directory is on the
-//! disk leaves each page as it is or as it was. Copying there takes no time, and nothing of it fails but
-//! for want of a file system.
+//! Simulated staging memory, which survives a process kill. A power loss destroys it, unless its directory is on the
+//! disk; then each page keeps either its current or its previous contents. Writes take no time and never fail.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,7 +14,7 @@ const PAGE_BYTES: usize = 4096;
 
 pub(crate) struct Memory {
     bytes: Vec<u8>,
-    /// Of a disk's page cache: each page as it was before it was last written to.
+    /// For disk-backed memory, the contents of each page before its last write.
     before: Option<Vec<u8>>,
 }
 
@@ -30,7 +29,7 @@ impl Memory {
         self.bytes[at..end].copy_from_slice(from);
     }
 
-    /// The power fails. Whether anything is left.
+    /// Applies a power loss. Returns whether the memory still exists.
     pub(crate) fn survives_cut(&mut self, rng: &mut Rng) -> bool {
         let Some(before) = &self.before else {
             return false;
@@ -55,7 +54,7 @@ impl Staged {
         self.shared.world(|world| {
             let now = world.now();
             world.trace.step(11, now, at as u64);
-            // Without a name it is still the process's, and nobody else's any more.
+            // After an unlink the process may still write, but no other process can see the data.
             if let Some(memory) = world.staging.get_mut(&self.path) {
                 memory.write(at, from);
             }

@@ -1,5 +1,4 @@
-//! One end of a connection: what it has sent that has not arrived, and what has arrived that it
-//! has not read.
+//! One endpoint of a simulated connection: its segments in flight and its unread bytes.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -32,19 +31,19 @@ pub(super) struct End {
     pub(super) addr: SocketAddr,
     out: VecDeque<Segment>,
     pub(super) out_bytes: usize,
-    /// When the last segment sent arrives: none after it arrives earlier.
+    /// The arrival time of the last segment sent. Later segments never arrive earlier.
     last_arrival: u64,
-    /// Arrivals that were due while the direction was split.
+    /// Number of deliveries that came due while this direction was partitioned.
     pub(super) held: u32,
     inbox: VecDeque<Bytes>,
     pub(super) inbox_bytes: usize,
     pub(super) fin_received: bool,
     pub(super) reset: bool,
-    /// Its program has ended both directions, and still holds the socket.
+    /// Whether the program has shut down both directions but still holds the socket.
     pub(super) shut: bool,
-    /// Its program has let go of it.
+    /// Whether the program has closed the socket.
     pub(super) closed: bool,
-    /// Its machine has lost its power: it answers nothing.
+    /// Whether the machine has lost power, so that this endpoint no longer responds.
     pub(super) without_power: bool,
     pub(super) read_waker: Option<Waker>,
     pub(super) write_waker: Option<Waker>,
@@ -71,7 +70,7 @@ impl End {
         }
     }
 
-    /// Sends a segment that would arrive at `at`, and says when it does.
+    /// Queues a segment to arrive no earlier than `at`. Returns its arrival time.
     pub(super) fn push_out(&mut self, segment: Segment, at: u64) -> u64 {
         self.out_bytes += segment.bytes();
         self.out.push_back(segment);
@@ -85,14 +84,14 @@ impl End {
         Some(segment)
     }
 
-    /// What had not left the machine when its power failed.
+    /// Drops a random suffix of the outgoing segments: those that had not left the machine when it lost power.
     pub(super) fn lose_some_out(&mut self, rng: &mut Rng) {
         let kept = rng.index(self.out.len() + 1);
         self.out.truncate(kept);
         self.out_bytes = self.out.iter().map(Segment::bytes).sum();
     }
 
-    /// Takes what arrives. True if the sender must be told that nobody is there for it.
+    /// Receives a segment. Returns true if the sender must be reset because this endpoint is closed.
     pub(super) fn receive(&mut self, segment: Segment, keeps_unread: bool) -> bool {
         match segment {
             Segment::Data(_) if self.without_power || self.reset => false,
@@ -109,7 +108,7 @@ impl End {
             }
             Segment::Reset => {
                 self.reset = true;
-                // The end of the stream was seen only if nothing was lost after it.
+                // A reset overrides an earlier FIN.
                 self.fin_received = false;
                 if !keeps_unread {
                     self.inbox.clear();
@@ -120,7 +119,7 @@ impl End {
         }
     }
 
-    /// Fills `buf` from the inbox, which holds as much.
+    /// Fills `buf` from the inbox, which must hold enough bytes.
     pub(super) fn read(&mut self, buf: &mut [u8]) {
         self.inbox_bytes -= buf.len();
         let mut at = 0;

@@ -1,4 +1,4 @@
-//! Listening sockets, and the opening of connections.
+//! Simulated listening sockets and connection setup.
 
 use std::collections::VecDeque;
 use std::io;
@@ -13,10 +13,10 @@ use super::{Conn, ConnId, Net, NetEvent, Opening};
 use crate::sim::disk::error;
 use crate::sim::world::{CLIENTS, Event, ProcessId, World};
 
-/// Connections that wait to be accepted. One more asks again later, as TCP does.
+/// The listen backlog. A further connection attempt is retried later, as in TCP.
 const BACKLOG_MAX: usize = 128;
 const ASK_AGAIN: Duration = Duration::from_secs(1);
-/// When a connection that gets no answer fails.
+/// The time after which a connection attempt without a response fails.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
@@ -48,7 +48,7 @@ impl Net {
         })
     }
 
-    /// Where a connection of this process comes from.
+    /// Returns the source address for a connection from `process`.
     fn source_ip(&self, process: ProcessId, to: SocketAddr) -> IpAddr {
         if process == CLIENTS {
             self.client_ip
@@ -91,7 +91,7 @@ impl World {
         Ok(listening.addr)
     }
 
-    /// Stops listening. Whoever waits to be accepted is reset.
+    /// Closes a listener and resets the connections in its backlog.
     pub(crate) fn net_unlisten(&mut self, id: u64) {
         let Some(listening) = self.net.listeners.remove(&id) else {
             return;
@@ -118,12 +118,12 @@ impl World {
         }
     }
 
-    /// Begins to open a connection.
+    /// Starts a connection attempt.
     pub(crate) fn net_connect(&mut self, process: ProcessId, to: SocketAddr) -> ConnId {
         let id = self.net.next_conn;
         self.net.next_conn += 1;
         let from = SocketAddr::new(self.net.source_ip(process, to), self.net.next_port());
-        // Whose the other end is shows when it is accepted.
+        // The other endpoint's process is set when the attempt reaches a listener.
         let ends = [End::new(process, from), End::new(ProcessId::MAX, to)];
         let delay = self.net.delay(&mut self.rng.net);
         self.after(delay, Event::Net(NetEvent::Open { conn: id }));
@@ -212,7 +212,7 @@ impl World {
         }
     }
 
-    /// The connecting end gives up, or failed: nobody holds it.
+    /// Cleans up after a connection attempt that was dropped or failed.
     pub(crate) fn net_connect_dropped(&mut self, conn: ConnId) {
         let Some(state) = self.net.conns.get(&conn) else {
             return;

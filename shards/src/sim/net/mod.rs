@@ -1,9 +1,9 @@
-//! The simulated network: connections as TCP shows them, without packets.
+//! The simulated network: TCP connections as byte streams, without packets.
 //!
-//! What an end writes travels in segments, in order, each with a delay; it waits in the peer's
-//! bounded inbox until it is read. A direction holds at most `BUFFERED_BYTES_MAX` on its way and
-//! in the inbox: then its writer waits. Segments of a split direction wait for its healing.
-//! Invariant: the bytes of a direction arrive in order, at most once, and none is made up.
+//! Written data travels in ordered segments, each with a random delay, and waits in the peer's inbox until it is read.
+//! Each direction buffers at most `BUFFERED_BYTES_MAX` bytes, in flight and in the inbox; then the writer blocks.
+//! Segments in a partitioned direction are held until the partition heals. Invariant: bytes arrive in order, at most
+//! once, and unmodified.
 
 mod end;
 mod listen;
@@ -26,26 +26,26 @@ use super::disk::error;
 use super::rng::Rng;
 use super::world::{CLIENTS, Event, ProcessId, World};
 
-/// What one direction of a connection holds before its writer waits.
+/// The bytes that one direction of a connection buffers before its writer blocks.
 const BUFFERED_BYTES_MAX: usize = 256 * 1024;
 
-/// A connection's number.
+/// A connection id.
 pub(crate) type ConnId = u64;
 
-/// Which end of a connection: 0 connected, 1 was accepted.
+/// One side of a connection: 0 for the connecting side, 1 for the accepting side.
 pub(crate) type Side = usize;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum NetEvent {
-    /// The first segment of what this side has sent arrives.
+    /// The oldest in-flight segment from this side arrives.
     Deliver { conn: ConnId, from: Side },
-    /// A connection's opening arrives at the address it asks for.
+    /// A connection attempt reaches its destination address.
     Open { conn: ConnId },
-    /// The answer to it arrives: connected, or refused.
+    /// The result of a connection attempt arrives: connected or refused.
     Answer { conn: ConnId, refused: bool },
-    /// No answer came.
+    /// A connection attempt times out.
     OpenTimeout { conn: ConnId },
-    /// A machine that lost its power is found to have forgotten the connection.
+    /// The peer discovers that a machine which lost power no longer knows the connection.
     Forgotten { conn: ConnId, gone: Side },
 }
 
@@ -53,11 +53,11 @@ pub(crate) enum NetEvent {
 struct Conn {
     ends: [End; 2],
     opening: Opening,
-    /// The event that ends an opening without an answer.
+    /// The key of the connect timeout event.
     timeout: (u64, u64),
 }
 
-/// How far the connecting end has come.
+/// The state of a connection attempt.
 #[derive(Debug)]
 enum Opening {
     Waiting(Option<Waker>),
@@ -72,9 +72,9 @@ pub(crate) struct Net {
     next_conn: ConnId,
     next_listener: u64,
     next_port: u16,
-    /// Directions in which nothing arrives.
+    /// The partitioned directions, in which nothing is delivered.
     splits: BTreeSet<(Party, Party)>,
-    /// Openings that wait for a split to heal.
+    /// Connection attempts that are waiting for a partition to heal.
     held_openings: Vec<ConnId>,
     delay_us: std::ops::Range<u64>,
     client_ip: IpAddr,
@@ -118,7 +118,7 @@ impl Net {
         Duration::from_micros(rng.range(self.delay_us.clone()) + tail_us)
     }
 
-    /// A connection both of whose ends are closed is forgotten; its last events find nothing.
+    /// Removes a connection once both sides are closed. Its remaining events are ignored.
     fn forget_if_closed(&mut self, conn: ConnId) {
         if self
             .conns
@@ -157,7 +157,7 @@ impl World {
         }
     }
 
-    /// Puts a segment on its way behind those before it.
+    /// Sends a segment, ordered after the earlier ones.
     fn net_send(&mut self, conn: ConnId, from: Side, segment: Segment) {
         let delay = self.net.delay(&mut self.rng.net);
         let now = self.now();
@@ -198,7 +198,7 @@ impl World {
         let must_reset = receiver.receive(segment, keeps_unread);
         let mut wakers: Vec<Waker> = receiver.take_wakers();
         if must_reset {
-            // What arrived had nowhere to go: that frees the writer's window too.
+            // The segment was discarded, which also frees space for the writer.
             wakers.extend(state.ends[from].write_waker.take());
         }
         for waker in wakers {
@@ -209,13 +209,13 @@ impl World {
         }
     }
 
-    /// Whether the process at this end still runs: what is left of an ended one does nothing.
+    /// Returns whether this side's process is still running. Sockets of an exited process do nothing.
     fn net_end_is_live(&self, conn: ConnId, side: Side) -> bool {
         let state = self.net.conns.get(&conn);
         state.is_some_and(|state| self.is_alive(state.ends[side].process))
     }
 
-    /// Reads into `buf`: at times less than there is.
+    /// Reads into `buf`, sometimes fewer bytes than are available.
     pub(crate) fn net_read(
         &mut self,
         conn: ConnId,
@@ -253,7 +253,7 @@ impl World {
         Poll::Pending
     }
 
-    /// Takes as much of `bytes` as there is room for, and says how much.
+    /// Writes a prefix of `bytes` that fits the buffer, and returns its length.
     pub(crate) fn net_write(
         &mut self,
         conn: ConnId,
@@ -294,7 +294,7 @@ impl World {
         Poll::Ready(Ok(taken))
     }
 
-    /// What this side has sent and the other's program has not read.
+    /// Returns the bytes that this side has sent and the peer has not read.
     pub(crate) fn net_unread(&self, conn: ConnId, side: Side) -> usize {
         self.net.conns.get(&conn).map_or(0, |state| {
             state.ends[side].out_bytes + state.ends[1 - side].inbox_bytes
@@ -306,7 +306,7 @@ impl World {
         conn.is_none_or(|state| state.ends[side].fin_received || state.ends[side].reset)
     }
 
-    /// Both directions end here: what has been sent still arrives.
+    /// Shuts down both directions. Data already sent still arrives.
     pub(crate) fn net_shutdown(&mut self, conn: ConnId, side: Side) {
         let Some(state) = self.net.conns.get_mut(&conn) else {
             return;
@@ -324,7 +324,7 @@ impl World {
         }
     }
 
-    /// The end is gone for its program. As the kernel does, unread bytes make it a reset.
+    /// Closes this side. As in Linux, closing with unread bytes sends a reset.
     pub(crate) fn net_close(&mut self, conn: ConnId, side: Side) {
         let Some(state) = self.net.conns.get_mut(&conn) else {
             return;
@@ -354,8 +354,7 @@ impl World {
         Ok(state.ends[side].addr)
     }
 
-    /// The kernel closes what a killed process leaves; a machine without power leaves its peers
-    /// in the dark for some seconds.
+    /// Closes the sockets of an exiting process. After a power loss, peers notice only a few seconds later.
     pub(crate) fn net_process_ends(&mut self, process: ProcessId, power_fails: bool) {
         let listeners = self
             .net

@@ -1,4 +1,4 @@
-//! Splits of the network, and its other settings.
+//! Network partitions and other network settings.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -8,16 +8,16 @@ use super::NetEvent;
 use crate::sim::simulation::Process;
 use crate::sim::world::{Event, Shared, World};
 
-/// Whose end of a connection.
+/// A participant in the network, used to define partitions.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Party {
     /// All client tasks.
     Clients,
-    /// One boot of a process.
+    /// One simulated process.
     Process(Process),
 }
 
-/// Settings of the network, see `Simulation::network`.
+/// A handle for controlling the network; see `Simulation::network`.
 #[derive(Clone)]
 pub struct Network {
     shared: Arc<Shared>,
@@ -28,20 +28,20 @@ impl Network {
         Network { shared }
     }
 
-    /// Lets nothing arrive from `from` at `to`, and no connection be opened between them, until
-    /// it is healed. What is sent meanwhile waits, as TCP sends it again; nobody is told.
+    /// Blocks delivery from `from` to `to`, and new connections between them, until healed. Data sent meanwhile is
+    /// delayed, as with TCP retransmission, and neither side is notified.
     pub fn split(&self, from: Party, to: Party) {
         self.shared
             .world(|world| world.net.splits.insert((from, to)));
     }
 
-    /// Splits both directions.
+    /// Blocks both directions.
     pub fn partition(&self, a: Party, b: Party) {
         self.split(a, b);
         self.split(b, a);
     }
 
-    /// Ends all splits between the two. What waited arrives.
+    /// Removes all partitions between `a` and `b`, and delivers the held data.
     pub fn heal(&self, a: Party, b: Party) {
         self.shared.world(|world| {
             world.net.splits.remove(&(a, b));
@@ -50,22 +50,22 @@ impl Network {
         });
     }
 
-    /// How long segments take, but for a few that take up to 20 ms more.
+    /// Sets the range of segment delays. A few segments take up to 20 ms longer.
     pub fn delay(&self, least: Duration, most: Duration) {
-        assert!(least < most, "a range of delays");
+        assert!(least < most, "the delay range must not be empty");
         let micros = |delay: Duration| u64::try_from(delay.as_micros()).expect("a delay");
         self.shared
             .world(|world| world.net.delay_us = micros(least)..micros(most).max(1));
     }
 
-    /// The address that later connections of clients come from. 127.0.0.1 at first.
+    /// Sets the source address of later client connections. The default is 127.0.0.1.
     pub fn client_ip(&self, ip: IpAddr) {
         self.shared.world(|world| world.net.client_ip = ip);
     }
 }
 
 impl World {
-    /// What was held is on its way again; what is still split will be held again.
+    /// Reschedules all held deliveries. Those that are still partitioned will be held again.
     fn net_healed(&mut self) {
         for conn in std::mem::take(&mut self.net.held_openings) {
             let delay = self.net.delay(&mut self.rng.net);
@@ -79,7 +79,7 @@ impl World {
             }
         }
         for event in due {
-            // At one instant: in the order in which they were sent.
+            // Events at the same instant keep their order.
             self.after(Duration::from_micros(1), Event::Net(event));
         }
     }

@@ -1,4 +1,4 @@
-//! Cuts at a chosen operation, and a small log that must survive all of them.
+//! Tests of crashes injected at a chosen operation, using a small log that must survive all of them.
 
 use std::cell::{Cell, RefCell};
 use std::path::Path;
@@ -23,7 +23,7 @@ fn cut_at_its_submission_the_task_goes_no_further() {
         at.set(1);
         let block = filled(2, 1);
         let second = file.write(IoClass::Commit, BLOCK, &block);
-        // The very poll that submits it is the last.
+        // The task must not continue past the submission, even within this poll.
         let mut second = std::pin::pin!(second);
         std::future::poll_fn(|cx| {
             let polled = second.as_mut().poll(cx);
@@ -64,7 +64,7 @@ fn a_durable_write_can_be_cut_between_its_write_and_its_sync() {
         let process = boot(&mut sim, async {
             let file = open("/f").await;
             let written = file.write_durable(IoClass::Commit, 0, &filled(2, 1)).await;
-            unreachable!("cut before: {written:?}");
+            unreachable!("expected a crash before the write returned: {written:?}");
         });
         assert_eq!(sim.run_until_ended(process), Ending::PowerCut);
         assert_eq!(sim.io_counts().syncs, 0);
@@ -75,7 +75,7 @@ fn a_durable_write_can_be_cut_between_its_write_and_its_sync() {
     assert_eq!(kept, [true; 2]);
 }
 
-/// A log of one byte a block. `acknowledged` counts what its caller was told is durable.
+/// Appends ten blocks to a log, each filled with its number. `acknowledged` counts the blocks reported as durable.
 async fn append_all(acknowledged: Rc<Cell<u8>>) {
     let options = OpenOptions {
         create_new: true,
@@ -98,7 +98,7 @@ async fn append_all(acknowledged: Rc<Cell<u8>>) {
     }
 }
 
-/// How many whole blocks are there from the log's beginning, made durable before they count.
+/// Syncs the log and returns the number of intact blocks at its start.
 async fn recovered(file: &File) -> u8 {
     file.sync(IoClass::Maintenance).await.expect("synced");
     for byte in 0..10 {
@@ -114,8 +114,8 @@ async fn recovered(file: &File) -> u8 {
     10
 }
 
-/// Runs the log with a cut at the `nth` operation, then counts what is left of what was
-/// acknowledged. None if the log had come to its end before.
+/// Runs the log with a crash at the `nth` operation. Returns the numbers of acknowledged and surviving blocks, or
+/// `None` if the log finished before the crash.
 fn acknowledged_and_left(
     seed: u64,
     nth: u64,
@@ -172,7 +172,7 @@ fn a_log_that_waits_for_durable_writes_loses_nothing_acknowledged_wherever_it_is
                     assert!(left <= acknowledged + 1, "no more than was in flight");
                 }
             }
-            assert!(cuts.get() > 200, "every operation had its turn");
+            assert!(cuts.get() > 200, "a crash was injected at every operation");
         }
     }
 }

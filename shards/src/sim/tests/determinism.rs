@@ -1,4 +1,4 @@
-//! The same seed gives the same bytes.
+//! Tests that the same seed reproduces the same run.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -15,7 +15,7 @@ use crate::{
     yield_now,
 };
 
-/// A shard that writes a file of its own in random order and answers what it is sent.
+/// Runs a shard that writes its own file in random order and responds to network requests.
 async fn main(shard: ShardId, generation: u8, stop: Shutdown) {
     let path = format!("/shard-{}-{generation}", shard.0);
     let options = OpenOptions {
@@ -89,7 +89,7 @@ async fn client(shard: u16) -> Vec<u8> {
     heard
 }
 
-/// All that a run shows to the outside.
+/// Everything observable about a run.
 #[derive(PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Seen {
     trace: u64,
@@ -139,7 +139,7 @@ fn the_same_seed_gives_the_same_steps_files_and_answers() {
     for seed in 0..10 {
         let first = run(seed);
         assert!(first.steps > 500);
-        assert!(first == run(seed), "seed {seed} differs from itself");
+        assert!(first == run(seed), "seed {seed} is not deterministic");
     }
 }
 
@@ -149,17 +149,17 @@ fn different_seeds_differ() {
     assert_eq!(traces.len(), 20);
 }
 
-/// Set for the copies of this test binary that only say their hash.
+/// The environment variable that makes a child copy of this test binary only print its hash.
 const SAY_HASH: &str = "TAILWATER_SIM_SAY_HASH";
 
 #[test]
-#[allow(clippy::print_stdout, reason = "how a child process answers")]
+#[allow(clippy::print_stdout, reason = "the child process reports its hash on stdout")]
 fn two_processes_give_the_same_hash() {
     if std::env::var_os(SAY_HASH).is_some() {
         println!("\nhash {:016x}", run(42).trace);
         return;
     }
-    // Each has its own address space layout: nothing of it may show.
+    // Each process has a different address space layout, which must not affect the hash.
     let hash_of_a_process = || {
         let this = std::env::current_exe().expect("the test binary");
         let test = "sim::tests::determinism::two_processes_give_the_same_hash";
@@ -170,7 +170,7 @@ fn two_processes_give_the_same_hash() {
             .expect("it runs");
         let said = String::from_utf8(output.stdout).expect("text");
         let hash = said.lines().find(|line| line.starts_with("hash "));
-        hash.expect("it says its hash").to_owned()
+        hash.expect("the child prints its hash").to_owned()
     };
     let first = hash_of_a_process();
     assert_eq!(first, hash_of_a_process());

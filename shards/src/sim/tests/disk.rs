@@ -127,9 +127,9 @@ fn names_follow_the_rules_of_posix() {
         let full = dir::remove_dir(path("/a/b")).await.expect_err("not empty");
         assert_eq!(full.kind(), io::ErrorKind::DirectoryNotEmpty);
         dir::remove_dir(path("/a/b/c")).await.expect("removed");
-        assert!(!dir::exists(path("/a/b/c")).await.expect("asked"));
+        assert!(!dir::exists(path("/a/b/c")).await.expect("query succeeds"));
         dir::remove_dir_all(path("/a")).await.expect("removed");
-        assert!(!dir::exists(path("/a")).await.expect("asked"));
+        assert!(!dir::exists(path("/a")).await.expect("query succeeds"));
     });
 }
 
@@ -139,19 +139,19 @@ fn a_removed_file_lives_until_it_is_closed_and_then_gives_its_space_back() {
     sim.run(async {
         let file = create("/f").await;
         write(&file, 0, 5).await;
-        let before = dir::free_bytes(Path::new("/")).await.expect("asked").0;
+        let before = dir::free_bytes(Path::new("/")).await.expect("query succeeds").0;
         dir::remove_file(Path::new("/f")).await.expect("removed");
         assert_eq!(
             file.read(IoClass::ColdRead, 0, 4096).await.expect("read")[0],
             5
         );
         assert_eq!(
-            dir::free_bytes(Path::new("/")).await.expect("asked").0,
+            dir::free_bytes(Path::new("/")).await.expect("query succeeds").0,
             before
         );
         file.close().await;
         assert_eq!(
-            dir::free_bytes(Path::new("/")).await.expect("asked").0,
+            dir::free_bytes(Path::new("/")).await.expect("query succeeds").0,
             before + BLOCK
         );
     });
@@ -177,7 +177,7 @@ fn a_full_disk_refuses_new_blocks_and_takes_overwrites() {
             .await
             .expect("just fits");
         assert_eq!(
-            dir::free_bytes(Path::new("/f")).await.expect("asked"),
+            dir::free_bytes(Path::new("/f")).await.expect("query succeeds"),
             (0, 4 * BLOCK)
         );
         write(&file, 3, 2).await;
@@ -187,7 +187,7 @@ fn a_full_disk_refuses_new_blocks_and_takes_overwrites() {
         );
         file.truncate(BLOCK).await.expect("truncated");
         assert_eq!(
-            dir::free_bytes(Path::new("/f")).await.expect("asked").0,
+            dir::free_bytes(Path::new("/f")).await.expect("query succeeds").0,
             3 * BLOCK
         );
     });
@@ -262,7 +262,7 @@ fn a_lock_is_held_by_one_descriptor_until_it_is_closed() {
         assert!(first.try_lock().expect("open"));
         assert!(
             first.try_lock().expect("open"),
-            "asking again changes nothing"
+            "locking twice is idempotent"
         );
         assert!(!second.try_lock().expect("open"));
         first.close().await;

@@ -1,4 +1,4 @@
-//! What a power cut takes, and what it must not.
+//! Tests of what a power loss may and may not destroy.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -16,7 +16,7 @@ async fn sync_dir(path: &str) {
     dir::sync(Path::new(path)).await.expect("synced");
 }
 
-/// `/f` after a cut: None if it cannot be read, else the byte that each sector begins with.
+/// Returns the first byte of each sector of `/f`, or `None` if the file is unreadable.
 fn sectors(sim: &Simulation) -> Option<Vec<u8>> {
     let bytes = sim.read_file(Path::new("/f")).ok()?;
     Some(bytes.chunks(512).map(|sector| sector[0]).collect())
@@ -203,7 +203,7 @@ fn an_unsynced_size_and_its_bytes_are_lost_or_kept_each_on_its_own() {
         let sectors = sectors(&sim)?;
         Some((sectors.len() / 8, sectors.get(8).copied()))
     });
-    // The size without the bytes reads as zeros; part of the growth may be kept.
+    // If the size survives without the data, the file reads as zeros. The growth may survive in part.
     for outcome in [(1, None), (2, Some(2)), (3, Some(0)), (3, Some(2))] {
         assert!(seen.contains_key(&Some(outcome)), "{outcome:?} in {seen:?}");
     }
@@ -341,7 +341,7 @@ fn a_rename_between_directories_needs_both_synced() {
             }
         });
         sim.power_cut();
-        assert_ne!(exists(&sim, "/a/f"), exists(&sim, "/b/f"), "under one name");
+        assert_ne!(exists(&sim, "/a/f"), exists(&sim, "/b/f"), "the file has exactly one name");
         exists(&sim, "/b/f")
     };
     assert_eq!(outcomes(SEEDS, |seed| moved(seed, &["/a"])).len(), 2);
@@ -443,7 +443,7 @@ fn what_a_failed_sync_covered_is_not_made_durable_by_the_next_one() {
             write(&file, 0, 2).await;
             file.sync(IoClass::Commit)
                 .await
-                .expect_err("it was told to fail");
+                .expect_err("the injected fault fails the sync");
             sync(&file).await;
         });
         sim.power_cut();
@@ -462,7 +462,7 @@ fn a_sync_that_lies_loses_what_it_claimed() {
             let file = open("/f").await;
             file.write_durable(IoClass::Commit, 0, &filled(2, 1))
                 .await
-                .expect("it says so");
+                .expect("the fake sync succeeds");
         });
         sim.power_cut();
         sectors(&sim).map(|sectors| sectors[0])
@@ -488,6 +488,6 @@ fn two_cuts_in_a_row_change_nothing_more() {
     let bytes: BTreeSet<u8> = once.unwrap_or_default().into_iter().collect();
     assert!(
         bytes.is_subset(&BTreeSet::from([1, 2])),
-        "no byte is made up"
+        "only written bytes appear"
     );
 }

@@ -55,7 +55,7 @@ fn a_timeout_drops_what_it_gave_up() {
     assert_eq!(
         sim.now().as_nanos(),
         1_000_000,
-        "the longer timer is forgotten"
+        "the longer timer is cancelled"
     );
 }
 
@@ -179,7 +179,7 @@ fn fatal_ends_the_process_with_its_reason_and_nothing_of_it_runs_on() {
         async move {
             if id.0 == 1 {
                 sleep(Duration::from_millis(1)).await;
-                let task = spawn("deep", async { fatal("the disk lies") });
+                let task = spawn("deep", async { fatal("disk failure") });
                 let _never = task.await;
             }
             sleep(Duration::from_millis(2)).await;
@@ -188,7 +188,7 @@ fn fatal_ends_the_process_with_its_reason_and_nothing_of_it_runs_on() {
     });
     assert_eq!(
         sim.run_until_ended(process),
-        Ending::Fatal("the disk lies".to_owned())
+        Ending::Fatal("disk failure".to_owned())
     );
     sim.run_for(Duration::from_secs(1));
     assert!(!reached.get());
@@ -215,7 +215,7 @@ fn an_expected_panic_of_main_ends_the_process() {
         std::future::pending().await
     });
     let Ending::Panicked(message) = sim.run_until_ended(process) else {
-        panic!("it ended otherwise");
+        panic!("expected the process to exit by a panic");
     };
     assert!(message.contains("on purpose"));
     assert_eq!(sim.panics(), 1);
@@ -238,7 +238,7 @@ fn a_panic_in_a_client_surfaces_with_the_seed() {
 }
 
 #[test]
-#[should_panic(expected = "client task run returned. Tasks: run (process 0")]
+#[should_panic(expected = "client task run to return. Tasks: run (process 0")]
 fn what_can_never_happen_is_said_with_the_tasks_that_wait() {
     Simulation::new(79).run(std::future::pending::<()>());
 }

@@ -1,4 +1,4 @@
-//! kill -9, as told from a power cut.
+//! Tests of `kill -9`, and how it differs from a power loss.
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,7 +14,7 @@ fn first_byte(sim: &Simulation) -> u8 {
     sim.read_file(Path::new("/f")).expect("readable")[0]
 }
 
-/// A process that has one slow write of `/f` in flight, with the lock, when it is killed.
+/// Kills a process while it holds the lock on `/f` and has a slow write to it in flight.
 fn killed_while_writing(seed: u64) -> Simulation {
     let mut sim = Simulation::new(seed);
     durable_file(&mut sim, 1, 1);
@@ -108,7 +108,7 @@ fn a_killed_processs_lock_is_held_until_its_writes_have_landed_and_no_longer() {
                 .expect("readable");
             (locked_after, read[0])
         });
-        assert!(waited < Duration::from_secs(5), "a start waits no longer");
+        assert!(waited < Duration::from_secs(5), "startup waits at most 5 s for the lock");
         sim.run_for(Duration::from_secs(100));
         assert_eq!(
             first_byte(&sim),

@@ -1,4 +1,4 @@
-//! The promises of the simulator, one test each.
+//! Tests of the simulator's guarantees.
 
 mod cuts;
 mod determinism;
@@ -19,7 +19,7 @@ use crate::io_class::IoClass;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
-/// A buffer of whole blocks filled with one byte.
+/// Returns a buffer of `blocks` blocks filled with `byte`.
 fn filled(byte: u8, blocks: usize) -> SharedBuf {
     let mut buf = DmaBuf::zeroed(blocks * BLOCK_BYTES);
     buf.fill(byte);
@@ -62,13 +62,13 @@ fn boot<F: Future<Output = ()> + 'static>(sim: &mut Simulation, main: F) -> Proc
     sim.boot(1, move |_| main.borrow_mut().take().expect("one shard"))
 }
 
-/// A flag that a task sets and a test reads.
+/// Returns two handles to a flag that a task sets and the test reads.
 fn flag() -> (Rc<Cell<bool>>, Rc<Cell<bool>>) {
     let flag = Rc::new(Cell::new(false));
     (Rc::clone(&flag), flag)
 }
 
-/// A file `/f` of `blocks` blocks of `byte`, durable with its name.
+/// Creates `/f` with `blocks` blocks of `byte`, and syncs the file and its directory.
 fn durable_file(sim: &mut Simulation, byte: u8, blocks: usize) {
     sim.run(async move {
         let file = create("/f").await;
@@ -80,7 +80,7 @@ fn durable_file(sim: &mut Simulation, byte: u8, blocks: usize) {
     assert!(sim.disk_is_synced());
 }
 
-/// Runs `outcome` for many seeds and counts what came out.
+/// Runs `outcome` for each seed and counts the distinct results.
 fn outcomes<T: Ord>(seeds: u64, outcome: impl Fn(u64) -> T) -> std::collections::BTreeMap<T, u64> {
     let mut counts = std::collections::BTreeMap::new();
     for seed in 0..seeds {

@@ -17,7 +17,7 @@ fn addr() -> SocketAddr {
     ADDR.parse().expect("an address")
 }
 
-/// Bytes in which each position can be told from its neighbours.
+/// Returns bytes that differ between neighbouring positions.
 fn pattern(len: usize) -> Bytes {
     (0..len)
         .map(|at| u8::try_from(at * 7 % 251).expect("below 251"))
@@ -47,7 +47,7 @@ async fn read_exact(stream: &Stream, len: usize) -> io::Result<Vec<u8>> {
     Ok(all)
 }
 
-/// A process that sends back whatever it is sent.
+/// Starts an echo server process.
 fn boot_echo(sim: &mut Simulation) -> Process {
     boot(sim, async {
         let listener = Listener::bind(addr()).expect("free");
@@ -72,7 +72,7 @@ fn boot_echo(sim: &mut Simulation) -> Process {
     })
 }
 
-/// A process that accepts one connection and does `with` with it.
+/// Starts a process that accepts one connection and passes it to `with`.
 fn boot_server<F, Fut>(sim: &mut Simulation, with: F) -> Process
 where
     F: FnOnce(Stream) -> Fut + 'static,
@@ -288,7 +288,7 @@ fn a_writer_that_waits_for_room_is_woken_by_the_end_of_its_peer() {
             .map_err(|error| error.kind())
     });
     sim.run_until_idle();
-    assert!(!client.is_done(), "it waits for room");
+    assert!(!client.is_done(), "the writer is blocked");
     sim.kill(process);
     assert_eq!(
         sim.run_until_done(&client),
@@ -431,7 +431,7 @@ fn a_process_killed_behind_a_split_leaves_a_half_open_connection() {
         read_to_end(&reading).await.map(|all| all.len())
     });
     sim.run_for(Duration::from_secs(600));
-    assert!(!reader.is_done(), "nobody told it");
+    assert!(!reader.is_done(), "the reader has not seen the close");
     sim.network().heal(Party::Clients, Party::Process(process));
     assert_eq!(
         sim.run_until_done(&reader).expect("the end of the stream"),

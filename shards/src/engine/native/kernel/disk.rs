@@ -1,11 +1,10 @@
-//! Threads that open, read, write and sync a shard's files where there is no ring.
+//! A thread pool that opens, reads, writes and syncs a shard's files in the epoll engine.
 //!
-//! A thread takes one operation at a time and is started when none is idle, so that a slow read
-//! holds up no commit. A durable write is one operation: the thread that has written syncs, and the
-//! shard is woken once.
+//! Each thread runs one operation at a time. A new thread starts when none is idle, so a slow read never delays a WAL
+//! write. A durable write is one operation: the same thread writes and syncs, and the shard is woken once.
 //!
-//! Bounds: [`THREADS_MAX`] threads; more operations than that wait for one, in order. A thread that has
-//! had nothing to do for [`IDLE_MAX`] ends, but for the last one.
+//! Limits: at most [`THREADS_MAX`] threads; further operations queue in FIFO order. A thread exits after [`IDLE_MAX`]
+//! without work, unless it is the last one.
 
 use std::collections::VecDeque;
 use std::ffi::{c_char, c_void};
@@ -22,21 +21,22 @@ use crate::engine::native::queue::Queue;
 use crate::engine::native::work::Work;
 use crate::engine::{FILE_MODE, host};
 
-/// What the I/O classes admit at most on one shard, and its commits: none of them waits for a thread.
+/// Enough threads for all operations that the I/O classes admit on one shard, plus its WAL writes, so that none has to
+/// queue.
 const THREADS_MAX: usize = 80;
 
 const IDLE_MAX: Duration = Duration::from_secs(10);
 
-/// A thread calls the kernel, and no more.
+/// A small stack is enough, because the threads only make system calls.
 const STACK_BYTES: usize = 64 << 10;
 
-/// An operation as a thread needs it.
+/// An operation queued for a disk thread.
 struct Job {
     number: u64,
     call: Call,
 }
 
-/// All that it points at belongs to the operation's [`Work`].
+/// A system call and its arguments. All pointers refer to memory owned by the operation's [`Work`].
 enum Call {
     Read {
         fd: i32,
@@ -66,8 +66,8 @@ enum Call {
     },
 }
 
-// SAFETY: what a call points at is memory that is not bound to a thread, and stays until the
-// shard has taken the completion, which is told after the last use.
+// SAFETY: the referenced memory is not tied to a thread. It stays valid until the shard takes the completion, which is
+// published after the last access.
 unsafe impl Send for Call {}
 
 impl Call {
@@ -114,16 +114,16 @@ impl Call {
                 flags: *flags,
             },
             Work::Wait { .. } | Work::Watch { .. } | Work::Bell(_) => {
-                unreachable!("sockets are watched")
+                unreachable!("socket operations go to epoll")
             }
         }
     }
 
-    /// Does it: a count or a descriptor, or an error's number below zero.
+    /// Makes the call. Returns a byte count or a descriptor, or a negated errno.
     fn run(&self) -> i32 {
         match *self {
             Call::Read { fd, at, to, bytes } => {
-                // SAFETY: so many bytes may be written there: see `Send`.
+                // SAFETY: `to` is valid for writes of `bytes` bytes until the completion is taken.
                 result(unsafe { libc::pread(fd, to.cast::<c_void>(), bytes, at.cast_signed()) })
             }
             Call::Write {
@@ -143,7 +143,7 @@ impl Call {
                 if usize::try_from(written) != Ok(bytes) {
                     return written;
                 }
-                // SAFETY: it is there until the completion has been taken.
+                // SAFETY: the pointer is valid until the completion is taken.
                 let written_nanos = unsafe { &*written_nanos };
                 written_nanos.store(host::now_nanos(), Ordering::Relaxed);
                 match sync(fd) {
@@ -153,7 +153,7 @@ impl Call {
             }
             Call::Sync { fd } => sync(fd),
             Call::Open { path, flags } => {
-                // SAFETY: the path ends with a zero, and is there until the completion is taken.
+                // SAFETY: the path is NUL-terminated and valid until the completion is taken.
                 result(unsafe { libc::open(path, flags, FILE_MODE) } as isize)
             }
         }
@@ -161,16 +161,17 @@ impl Call {
 }
 
 fn write(fd: i32, at: u64, from: *const u8, bytes: usize) -> i32 {
-    // SAFETY: so many bytes may be read there until the completion has been taken.
+    // SAFETY: `from` is valid for reads of `bytes` bytes until the completion is taken.
     result(unsafe { libc::pwrite(fd, from.cast::<c_void>(), bytes, at.cast_signed()) })
 }
 
 fn sync(fd: i32) -> i32 {
-    // SAFETY: takes no pointer.
+    // SAFETY: the call takes no pointers.
     result(unsafe { libc::fdatasync(fd) } as isize)
 }
 
-/// As a ring would say it. The kernel moves less than 2 GiB at once.
+/// Converts a system call's return value to io_uring's convention. One call transfers less than 2 GiB, so the count
+/// fits.
 fn result(returned: isize) -> i32 {
     i32::try_from(returned)
         .ok()
@@ -184,29 +185,29 @@ fn result(returned: isize) -> i32 {
 struct Jobs {
     waiting: VecDeque<Job>,
     threads: usize,
-    /// Of the threads, those that wait for a job.
+    /// Number of threads waiting for a job.
     idle: usize,
     is_over: bool,
 }
 
 struct Shared {
     jobs: Mutex<Jobs>,
-    /// There is a job, or it is over.
+    /// Signalled when a job is queued or the pool shuts down.
     called: Condvar,
     completed: Mutex<Vec<Completion>>,
-    /// There is something in `completed`: a look without the lock.
+    /// Whether `completed` is non-empty. Can be checked without the lock.
     has_completed: AtomicBool,
-    /// The shard's.
+    /// The shard's run queue, used to wake the shard.
     queue: Arc<Queue>,
 }
 
-/// Nothing under the locks here leaves them half changed.
+/// Locks `mutex`, ignoring poisoning: no critical section here leaves its data inconsistent.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Shared {
-    /// A thread's whole life.
+    /// Runs jobs until the thread should exit.
     fn work(&self) {
         while let Some(Job { number, call }) = self.next() {
             let result = call.run();
@@ -242,10 +243,10 @@ impl Shared {
     }
 }
 
-/// See the module. The threads end with it, each after what it is at.
+/// A shard's pool of disk threads. When it is dropped, the threads finish their work and exit.
 pub(super) struct Disk {
     shared: Arc<Shared>,
-    /// What they may run on; the shard itself is pinned.
+    /// The CPUs that the threads may run on.
     cpus: CpuSet,
 }
 
@@ -267,12 +268,12 @@ impl Disk {
             }),
             cpus,
         };
-        // The first one has to be: whatever comes later may wait for it.
+        // The first thread must start now, so that later operations can queue for it if no other can be spawned.
         disk.start_one()?;
         Ok(disk)
     }
 
-    /// Called on the shard's own thread.
+    /// Spawns one more thread. Must be called on the shard's thread.
     fn start_one(&self) -> io::Result<()> {
         let (shared, cpus) = (Arc::clone(&self.shared), self.cpus);
         let shard = thread::current();
@@ -280,7 +281,7 @@ impl Disk {
             .name(format!("{}-disk", shard.name().unwrap_or("shard")))
             .stack_size(STACK_BYTES)
             .spawn(move || {
-                // It began with the shard's own processor; staying there is no mistake.
+                // The thread inherited the shard's CPU affinity. Failing to change it is harmless.
                 let _moved = rustix::thread::sched_setaffinity(None, &cpus);
                 shared.work();
             })?;
@@ -297,9 +298,9 @@ impl Disk {
             (jobs.idle, is_one_missing)
         };
         if is_one_missing && let Err(error) = self.start_one() {
-            tracing::debug!(%error, "an operation on a file waits for a thread");
+            tracing::debug!(%error, "failed to spawn a disk thread; the operation is queued");
         }
-        // Those that are at work look for the next job by themselves.
+        // Busy threads pick up the next job without a notification.
         if idle > 0 {
             self.shared.called.notify_one();
         }

@@ -1,11 +1,11 @@
-//! Without a ring: epoll watches the sockets, and threads of ours do what files need.
+//! The epoll backend: epoll for sockets, and a thread pool for files.
 //!
-//! A socket is registered when it is first waited for, and stays so until it is closed. It is
-//! watched for edges: what has been told is told again only when more comes, or when somebody asks
-//! anew. So asking is a system call, and being told again costs none.
+//! A socket is registered on its first wait and stays registered until it is closed. Registration is edge-triggered: an
+//! event is reported again only when more data arrives or a new wait rearms it. So starting a wait costs a system call,
+//! but repeated events of a multishot watch cost none.
 //!
-//! Bounds: an interest for each operation on a socket; as many events a look as [`EVENTS`], the
-//! rest at the next.
+//! Limits: one interest per socket operation, and [`EVENTS`] events per poll; further events are returned by the next
+//! poll.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -26,37 +26,37 @@ use crate::engine::host;
 use crate::engine::native::queue::Queue;
 use crate::engine::native::work::Work;
 
-/// Events that one look takes.
+/// The maximum number of events returned by one `epoll_wait`.
 const EVENTS: usize = 512;
 
-/// What the bell's events are known by; a socket's are by its descriptor.
+/// The epoll token of the wakeup eventfd. A socket's token is its descriptor.
 const BELL: u64 = u64::MAX;
 
-/// What is told whether asked for or not. epoll's bits are poll(2)'s.
+/// Events that are always reported, even if not requested. epoll uses the same bits as poll(2).
 const ALWAYS: u32 = EventFlags::ERR.union(EventFlags::HUP).bits();
 
-/// An operation that waits for a socket.
+/// An operation that is waiting for events on a socket.
 struct Interest {
     number: u64,
     events: u32,
-    /// It wants to know each time.
+    /// Whether the operation is multishot and stays registered after an event.
     goes_on: bool,
 }
 
-/// See the module.
+/// A shard's epoll backend.
 pub(in crate::engine::native) struct Epoll {
     epoll: OwnedFd,
-    /// Who waits for which socket, by its descriptor: as long as the highest one in use.
+    /// The waiting operations of each socket, indexed by descriptor. Grows to the highest descriptor used.
     sockets: RefCell<Vec<Vec<Interest>>>,
-    /// Of sockets; those of files are the disk's.
+    /// Socket completions. File completions are held by `disk`.
     completed: RefCell<Vec<Completion>>,
-    /// Kept for its memory.
+    /// The event buffer, kept to reuse its allocation.
     events: Cell<Vec<Event>>,
     disk: Disk,
 }
 
 impl Epoll {
-    /// For the shard of `queue`, whose bell ends its waits. Its other threads run on `cpus`.
+    /// Creates the backend for the shard of `queue`, whose eventfd interrupts waits. The disk threads run on `cpus`.
     pub(in crate::engine::native) fn new(queue: Arc<Queue>, cpus: CpuSet) -> io::Result<Epoll> {
         let epoll = epoll::create(CreateFlags::CLOEXEC)?;
         let flags = EventFlags::IN | EventFlags::ET;
@@ -86,8 +86,8 @@ impl Epoll {
         }
     }
 
-    /// Tells the kernel what the socket is watched for from now on. It looks at once whether
-    /// there is such a thing already.
+    /// Adds an interest and updates the socket's epoll registration. The kernel then reports any events that are
+    /// already pending.
     fn add(&self, socket: &OwnedFd, interest: Interest) -> rustix::io::Result<()> {
         let index = index_of(socket);
         let mut sockets = self.sockets.borrow_mut();
@@ -104,7 +104,7 @@ impl Epoll {
             epoll::modify(epoll, socket, data, flags)?;
         } else if let Err(errno) = epoll::add(epoll, socket, data, flags) {
             match errno {
-                // It has been waited for before.
+                // The socket is still registered from an earlier wait.
                 Errno::EXIST => epoll::modify(epoll, socket, data, flags)?,
                 errno => return Err(errno),
             }
@@ -121,10 +121,10 @@ impl Epoll {
         });
     }
 
-    /// Forgets who waits, if there is still something to wait for.
+    /// Removes the operation's interest and completes it with ECANCELED, if it is still waiting.
     pub(super) fn cancel(&self, number: u64, work: &Work) {
         let (Work::Wait { socket, .. } | Work::Watch { socket, .. }) = work else {
-            unreachable!("an operation on a file is let happen");
+            unreachable!("file operations are never cancelled");
         };
         let mut sockets = self.sockets.borrow_mut();
         let interests = sockets.get_mut(index_of(socket));
@@ -150,8 +150,8 @@ impl Epoll {
         self.wait(Some(Duration::ZERO));
     }
 
-    /// epoll counts in milliseconds. A longer wait ends up to one too early, and the rest of it is
-    /// waited for by a call that counts in nanoseconds.
+    /// Waits for events. The epoll timeout has millisecond resolution, so a longer wait ends up to 1 ms early, and a
+    /// sub-millisecond remainder uses a call with nanosecond resolution.
     pub(super) fn enter_and_wait(&self, timeout: Option<Duration>) {
         let millis = timeout.map(|timeout| timeout.as_millis());
         match (timeout, millis) {
@@ -159,7 +159,7 @@ impl Epoll {
                 let mut asked = [PollFd::from_borrowed_fd(self.epoll.as_fd(), PollFlags::IN)];
                 count(Counter::KernelEnters);
                 let timeout = Timespec::try_from(timeout).expect("less than a millisecond");
-                // A signal, or memory that is short for a moment, is a wake.
+                // Treat a signal or a temporary memory shortage as a spurious wakeup.
                 let _waited = rustix::event::poll(&mut asked, Some(&timeout));
                 self.wait(Some(Duration::ZERO));
             }
@@ -179,7 +179,7 @@ impl Epoll {
         count(Counter::KernelEnters);
         match epoll::wait(&self.epoll, spare_capacity(&mut events), timeout.as_ref()) {
             Ok(_) | Err(Errno::INTR) => {}
-            Err(errno) => host::fatal(&format!("epoll fails: {errno}")),
+            Err(errno) => host::fatal(&format!("epoll_wait failed: {errno}")),
         }
         for event in events.drain(..) {
             let (flags, data) = (event.flags, event.data);
@@ -190,7 +190,8 @@ impl Epoll {
         self.events.set(events);
     }
 
-    /// The socket has these events, or had them: whoever waits looks for itself.
+    /// Completes the socket's operations that are interested in `events`. The events may be stale, so waiters must
+    /// recheck.
     fn tell(&self, index: usize, events: u32) {
         let mut sockets = self.sockets.borrow_mut();
         let mut completed = self.completed.borrow_mut();

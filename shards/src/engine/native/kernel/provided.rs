@@ -1,9 +1,8 @@
-//! Buffers that a ring picks from when bytes have come (io_uring's provided buffers, Linux 5.19), so that a
-//! socket waits without one.
+//! io_uring provided buffers (Linux 5.19). The kernel picks a buffer when data arrives, so an idle socket needs none.
 //!
-//! Invariant: each buffer here is the kernel's until a completion names it. Then it is given back, or it leaves
-//! and a new one takes its number. Bound: a receive that finds none fails with ENOBUFS, and its socket is read by a
-//! system call.
+//! Invariant: the kernel owns each buffer until a completion returns its id. The buffer is then either provided again,
+//! or handed to the reader and replaced under the same id. If no buffer is free, a receive fails with ENOBUFS and the
+//! socket is read with a system call instead.
 
 use std::io;
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -15,30 +14,32 @@ use io_uring::types::BufRingEntry;
 use crate::buf::BLOCK_BYTES;
 use crate::net::SMALL_BYTES_MAX;
 
-/// What receives name these buffers by.
+/// The buffer group id used by receives.
 pub(super) const GROUP: u16 = 0;
 
-/// Receives that one enter can complete. A power of two.
+/// Number of buffers, and so the most receives that one `io_uring_enter` can complete. Must be a power of two.
 const COUNT: u16 = 64;
 const _: () = assert!(COUNT as usize * size_of::<BufRingEntry>() <= BLOCK_BYTES);
 
-/// See the module.
+/// A registered ring of provided buffers.
 pub(super) struct Provided {
-    /// The queue of entries that the kernel reads: a page.
+    /// The page of ring entries that the kernel reads.
     page: DmaBuffer,
     tail: u16,
     buffers: [Vec<u8>; COUNT as usize],
 }
 
 impl Provided {
+    /// Registers a buffer ring with `uring` and fills it.
+    ///
     /// # Safety
-    /// The result must outlive every receive of that ring.
+    /// The result must outlive every receive on `uring`.
     pub(super) unsafe fn register(uring: &IoUring) -> io::Result<Box<Provided>> {
         let mut page = glommio::allocate_dma_buffer_global(BLOCK_BYTES);
-        // SAFETY: the page is ours, and that long.
+        // SAFETY: the page is exclusively ours and `BLOCK_BYTES` long.
         unsafe { page.as_mut_ptr().write_bytes(0, BLOCK_BYTES) };
         let (submitter, address) = (uring.submitter(), page.as_mut_ptr() as u64);
-        // SAFETY: it has room for so many entries, and the caller keeps it.
+        // SAFETY: the page holds `COUNT` entries, and the caller keeps it alive.
         unsafe { submitter.register_buf_ring_with_flags(address, COUNT, GROUP, 0) }?;
         let buffers = [const { Vec::new() }; _];
         let mut provided = Box::new(Provided {
@@ -50,13 +51,13 @@ impl Provided {
         Ok(provided)
     }
 
-    /// The bytes that have come: the buffer itself if they fill half of it, else a copy.
+    /// Returns the received bytes: the buffer itself if it is at least half full, and otherwise a copy.
     ///
     /// # Safety
-    /// A completion has just said that the buffer `id` holds so many bytes.
+    /// A completion must have just reported `bytes` bytes in buffer `id`.
     pub(super) unsafe fn take(&mut self, id: u16, bytes: usize) -> Vec<u8> {
         let mut buffer = std::mem::take(&mut self.buffers[usize::from(id)]);
-        // SAFETY: the kernel has written them, within the length that it was given.
+        // SAFETY: the kernel has initialized `bytes` bytes, within the length that it was given.
         unsafe { buffer.set_len(bytes) };
         let (taken, kept) = match bytes * 2 < SMALL_BYTES_MAX {
             true => (buffer.clone(), buffer),
@@ -66,22 +67,23 @@ impl Provided {
         taken
     }
 
-    /// Gives the kernel a buffer to write over.
+    /// Hands a buffer to the kernel to receive into.
     fn provide(&mut self, id: u16, mut buffer: Vec<u8>) {
         assert!(
             buffer.capacity() >= SMALL_BYTES_MAX,
-            "the kernel may fill it"
+            "the buffer must hold a full receive"
         );
         let entries = self.page.as_mut_ptr().cast::<BufRingEntry>();
-        // SAFETY: it lies in the page. There are as many entries as buffers, so the kernel is done with it.
+        // SAFETY: the entry lies within the page. There are as many entries as buffers, so the kernel has already
+        // consumed it.
         let entry = unsafe { &mut *entries.wrapping_add(usize::from(self.tail % COUNT)) };
         entry.set_addr(buffer.as_mut_ptr() as u64);
         entry.set_len(SMALL_BYTES_MAX as u32);
         entry.set_bid(id);
         self.tail = self.tail.wrapping_add(1);
-        // SAFETY: `entries` is the queue's first.
+        // SAFETY: `entries` points to the ring's first entry.
         let tail = unsafe { BufRingEntry::tail(entries) };
-        // SAFETY: it is aligned, and the kernel only reads it.
+        // SAFETY: the tail is aligned, and the kernel only reads it.
         unsafe { AtomicU16::from_ptr(tail.cast_mut()) }.store(self.tail, Ordering::Release);
         self.buffers[usize::from(id)] = buffer;
     }

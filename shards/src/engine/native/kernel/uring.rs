@@ -1,8 +1,8 @@
-//! The ring: what is submitted to the kernel, and what it has completed.
+//! The io_uring backend: submissions and completions.
 //!
-//! Bounds: what does not fit the submission queue waits in `backlog`, as many as there are operations; the next
-//! look enters the kernel until the rest fits. Completions that do not fit their queue are kept by the kernel
-//! (IORING_FEAT_NODROP), and it is entered to have them.
+//! Limits: entries that do not fit the submission queue wait in `backlog`, which is bounded by the number of
+//! operations. The next I/O poll submits until the rest fits. The kernel retains completions that overflow their queue
+//! (IORING_FEAT_NODROP), and `io_uring_enter` is called to fetch them.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -24,47 +24,49 @@ use crate::engine::native::work::Work;
 use crate::engine::{FILE_MODE, host};
 use crate::net::SMALL_BYTES_MAX;
 
-/// The poll of the eventfd by which other threads wake the shard.
+/// The `user_data` of the poll on the eventfd that other threads use to wake the shard.
 const BELL: u64 = u64::MAX;
 
-/// Completions in which nobody has an interest: those of cancellations.
+/// The `user_data` of cancellations, whose completions are ignored.
 const NOBODY: u64 = u64::MAX - 1;
 
-/// The two highest bits of the number of a socket's operation. The rest is the socket's address, without its two
-/// lowest bits.
+/// Tags in the top two bits of a socket operation's `user_data`. The remaining bits hold the socket's memory address,
+/// shifted right by two.
 const RECEIVE: u64 = 0b10 << 62;
 const SEND: u64 = 0b11 << 62;
 
-/// The ends of sends do not end a sleep. So one that found its socket full is noticed after this long at worst.
+/// The maximum sleep after submitting sends. Send completions do not end a sleep, so this limits how late a send to a
+/// full socket is noticed.
 const SLEEP_AFTER_SENDS_MAX: Duration = Duration::from_millis(10);
 
-/// IORING_RECVSEND_POLL_FIRST: the socket has just been emptied, so no try comes before the wait.
+/// IORING_RECVSEND_POLL_FIRST: wait for data before trying to receive, because the socket has just been drained.
 const POLL_FIRST: u16 = 1;
 
-/// What is written to a bell.
+/// The value written to a wakeup eventfd.
 static ONE: [u8; 8] = 1u64.to_ne_bytes();
 
-/// See the module.
+/// A shard's io_uring backend.
 pub(in crate::engine::native) struct Ring {
     uring: RefCell<IoUring>,
-    /// `None` where the kernel has refused them, as at the limit of locked memory.
+    /// The provided buffers. `None` if the kernel rejected them, for example at the locked memory limit.
     provided: Option<RefCell<Box<Provided>>>,
-    /// Sends and bells queued since the last enter. Each completes at once, so a sleep waits for one completion more.
+    /// Sends and cross-shard wakeups queued since the last `io_uring_enter`. Each completes immediately, so a sleep
+    /// waits for one more completion than this.
     sends: Cell<usize>,
-    /// References to sockets that the kernel has.
+    /// Number of socket references held by in-flight operations.
     sockets: Cell<usize>,
     backlog: RefCell<VecDeque<squeue::Entry>>,
-    /// The shard's.
+    /// The shard's run queue, which owns the wakeup eventfd.
     queue: Arc<Queue>,
 }
 
 impl Ring {
-    /// Made on the shard's thread, which alone may use it. The bell of `queue` ends its waits.
+    /// Creates the backend. Only the calling shard thread may use it. The eventfd of `queue` interrupts its waits.
     pub(in crate::engine::native) fn new(uring: IoUring, queue: Arc<Queue>) -> Ring {
-        // SAFETY: a ring is dropped only when all its operations are over.
+        // SAFETY: the ring is dropped only after all its operations have completed.
         let provided = unsafe { Provided::register(&uring) };
         let provided =
-            provided.inspect_err(|error| tracing::warn!(%error, "sockets stay outside the ring"));
+            provided.inspect_err(|error| tracing::warn!(%error, "cannot register io_uring buffers; sockets use system calls"));
         let ring = Ring {
             provided: provided.ok().map(RefCell::new),
             sends: Cell::new(0),
@@ -101,7 +103,7 @@ impl Ring {
         self.sockets.get() > 0
     }
 
-    /// Waits for bytes, and gives them to [`InRing::received`].
+    /// Submits a receive, whose data is passed to [`InRing::received`].
     pub(in crate::engine::native) fn receive(&self, socket: Rc<InRing>) {
         let receive = opcode::Recv::new(
             Fd(socket.fd()),
@@ -112,10 +114,10 @@ impl Ring {
         self.push_for(socket, RECEIVE, entry.flags(squeue::Flags::BUFFER_SELECT));
     }
 
-    /// Sends what there is room for, and tells [`InRing::sent`].
+    /// Submits a non-blocking send of as many bytes as fit. The result is passed to [`InRing::sent`].
     ///
     /// # Safety
-    /// The bytes stay as they are until then.
+    /// `bytes` must stay valid and unchanged until then.
     pub(in crate::engine::native) unsafe fn send(&self, socket: Rc<InRing>, bytes: &[u8]) {
         let send = opcode::Send::new(Fd(socket.fd()), bytes.as_ptr(), bytes.len() as u32);
         self.sends.update(|sends| sends + 1);
@@ -140,15 +142,16 @@ impl Ring {
         }
     }
 
-    /// Puts it into the submission queue; false if that is full.
+    /// Pushes `entry` onto the submission queue. Returns false if the queue is full.
     fn submit_later(&self, entry: &squeue::Entry) -> bool {
         let mut uring = self.uring.borrow_mut();
         let mut queue = uring.submission();
-        // SAFETY: all that the entry points at is held, by the slab or by a socket, until the kernel is done.
+        // SAFETY: the operation table or a socket keeps all memory referenced by the entry alive until it completes.
         unsafe { queue.push(entry) }.is_ok()
     }
 
-    /// Submits until the rest fits the queue. False if the kernel takes no more before its completions are taken.
+    /// Submits entries until the rest of the backlog fits the queue. Returns false if the kernel accepts no more until
+    /// completions are taken.
     #[cold]
     fn submit_backlog(&self) -> bool {
         let mut backlog = self.backlog.borrow_mut();
@@ -164,15 +167,14 @@ impl Ring {
         true
     }
 
-    /// Whether something is to be submitted, or the kernel has work that it does only when it is
-    /// entered.
+    /// Returns whether there are entries to submit, or deferred kernel work that runs only in `io_uring_enter`.
     pub(super) fn needs_the_kernel(&self) -> bool {
         let mut uring = self.uring.borrow_mut();
         let queue = uring.submission();
         !queue.is_empty() || queue.taskrun() || queue.cq_overflow()
     }
 
-    /// Whether sends and bells are all that the kernel would be entered for.
+    /// Returns whether sends and cross-shard wakeups are the only reason to call `io_uring_enter`.
     pub(in crate::engine::native) fn has_only_sends(&self) -> bool {
         let mut uring = self.uring.borrow_mut();
         let queue = uring.submission();
@@ -190,7 +192,7 @@ impl Ring {
     }
 
     pub(super) fn enter_and_wait(&self, mut timeout: Option<Duration>) {
-        // All that was begun has to be with the kernel before anybody sleeps: what is waited for may be among it.
+        // Submit the whole backlog before sleeping, because it may contain the operation that would end the sleep.
         if !self.backlog.borrow().is_empty() {
             return self.enter_without_waiting();
         }
@@ -215,17 +217,17 @@ impl Ring {
         let entered = call(&self.uring.borrow());
         match entered.map_err(|error| error.raw_os_error()) {
             Ok(_) => {}
-            // The time is over; a signal; completions are to be taken first; memory is short for a
-            // moment. What was not submitted is so at the next look.
+            // A timeout, a signal, a full completion queue or a temporary memory shortage. The next I/O poll submits
+            // the remaining entries.
             Err(Some(libc::ETIME | libc::EINTR | libc::EBUSY | libc::EAGAIN)) => {}
             Err(errno) => {
                 let error = errno.map(io::Error::from_raw_os_error);
-                host::fatal(&format!("io_uring fails: {error:?}"));
+                host::fatal(&format!("io_uring_enter failed: {error:?}"));
             }
         }
     }
 
-    /// Those of sockets go to their sockets at once.
+    /// Appends completions to `batch`. Completions of socket sends and receives go directly to their sockets instead.
     pub(super) fn take_completions(&self, batch: &mut Vec<Completion>) {
         let next = || self.uring.borrow_mut().completion().next();
         while let Some(entry) = next() {
@@ -240,7 +242,8 @@ impl Ring {
                 BELL | NOBODY => {}
                 number => {
                     self.sockets.update(|sockets| sockets - 1);
-                    // SAFETY: `push_for` made the number of a reference, and each such operation completes once.
+                    // SAFETY: `push_for` encoded an `Rc` into this `user_data`, and each such operation completes
+                    // exactly once.
                     let socket = unsafe { Rc::from_raw((number << 2) as *const InRing) };
                     match number {
                         SEND.. => socket.sent(result),
@@ -251,22 +254,22 @@ impl Ring {
         }
     }
 
-    /// Takes the buffer that a completion names.
+    /// Takes the provided buffer that a completion refers to.
     fn received(&self, entry: cqueue::Entry) -> Option<Vec<u8>> {
         let id = cqueue::buffer_select(entry.flags())?;
         let mut provided = self.provided.as_ref()?.borrow_mut();
-        // SAFETY: the completion says so.
+        // SAFETY: the id and the length come from the completion.
         Some(unsafe { provided.take(id, entry.result().max(0) as usize) })
     }
 
-    /// Asks the kernel to give the operation up.
+    /// Submits a cancellation of the operation.
     pub(super) fn cancel(&self, number: u64, _work: &Work) {
         let cancel = opcode::AsyncCancel::new(number).build();
         self.push(cancel.user_data(NOBODY));
     }
 }
 
-/// The operation as the ring takes it. It points into what `work` owns.
+/// Builds the submission queue entry for an operation. The entry points into memory that the operation owns.
 fn entry_of(work: &mut Work) -> squeue::Entry {
     let socket_fd = |socket: &Rc<OwnedFd>| Fd(socket.as_raw_fd());
     match work {
@@ -300,7 +303,7 @@ fn entry_of(work: &mut Work) -> squeue::Entry {
             let sync = opcode::Fsync::new(Fd(file.number()));
             sync.flags(FsyncFlags::DATASYNC).build()
         }
-        Work::WriteAndSync { .. } => unreachable!("a ring writes and syncs one after the other"),
+        Work::WriteAndSync { .. } => unreachable!("io_uring uses separate write and sync operations"),
         Work::Open { path, flags } => {
             let open = opcode::OpenAt::new(Fd(libc::AT_FDCWD), path.as_ptr());
             open.flags(*flags).mode(FILE_MODE).build()

@@ -1,7 +1,8 @@
-//! A socket's small messages in the ring: one receive and one send at most, of [`SMALL_BYTES_MAX`] each.
+//! Small socket messages through io_uring: at most one receive and one send in flight, of up to [`SMALL_BYTES_MAX`]
+//! each.
 //!
-//! The ring holds a reference for each until it has ended; a shutdown of the socket ends both. A send that
-//! succeeds wakes nobody.
+//! The ring holds a reference to the socket for each operation until it completes. Shutting the socket down completes
+//! both. A successful send does not wake the shard.
 //!
 //! [`SMALL_BYTES_MAX`]: crate::net::SMALL_BYTES_MAX
 
@@ -18,17 +19,17 @@ use bytes::{Buf, Bytes};
 use super::{Socket, Wait};
 use crate::engine::native::kernel::uring::Ring;
 
-/// Room for an answer that an idle socket keeps.
+/// The largest send buffer that an idle socket retains.
 const KEPT_BYTES_MAX: usize = 128;
 
-/// See the module.
+/// The io_uring send and receive state of one socket.
 pub(in crate::engine::native) struct InRing {
     socket: Socket,
     receive: Direction,
     /// The bytes of the last receive, until the reader takes them.
     arrived: Cell<Option<Vec<u8>>>,
     send: Direction,
-    /// The bytes of the send that is in the ring.
+    /// The bytes of the in-flight send.
     sending: RefCell<Vec<u8>>,
 }
 
@@ -40,13 +41,13 @@ struct Direction {
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum Step {
-    /// The ring has no operation of this direction.
+    /// No operation is in flight in this direction.
     #[default]
     Idle,
     InRing,
-    /// A send has found the socket full, and a task sends the rest.
+    /// A send found the socket full, and a task is sending the rest.
     Stalled,
-    /// The errno. The direction stays failed.
+    /// The direction has failed permanently with this errno.
     Failed(i32),
 }
 
@@ -68,7 +69,7 @@ impl Direction {
 }
 
 impl InRing {
-    /// `None` without a ring.
+    /// Creates the state for `socket`, or returns `None` if socket I/O does not go through io_uring.
     pub(super) fn of(socket: &Socket) -> Option<Rc<Self>> {
         socket.operations.kernel().ring_for_sockets()?;
         Some(Rc::new(Self {
@@ -85,14 +86,15 @@ impl InRing {
             .operations
             .kernel()
             .ring_for_sockets()
-            .expect("made only with one")
+            .expect("only created when io_uring is in use")
     }
 
     pub(in crate::engine::native) fn fd(&self) -> RawFd {
         self.socket.fd.as_raw_fd()
     }
 
-    /// The next bytes. Empty at the stream's end, or when no buffer was free: the caller then asks the socket itself.
+    /// Returns the next received bytes. They are empty at end of stream or if no provided buffer was free; the caller
+    /// then reads the socket directly.
     #[inline]
     pub(super) fn poll_receive(self: &Rc<Self>, cx: &Context<'_>) -> Poll<io::Result<Vec<u8>>> {
         match self.receive.step.get() {
@@ -117,7 +119,7 @@ impl InRing {
         });
     }
 
-    /// Sends a copy with the next enter. Only after a flush.
+    /// Queues a copy of `bufs` to be sent by the next `io_uring_enter`. The previous send must have been flushed.
     pub(super) fn send(self: &Rc<Self>, bufs: &[impl Deref<Target = [u8]>], count: usize) {
         assert!(
             self.send.step.replace(Step::InRing) == Step::Idle,
@@ -126,15 +128,15 @@ impl InRing {
         let mut bytes = self.sending.borrow_mut();
         bytes.reserve_exact(count);
         bufs.iter().for_each(|buf| bytes.extend_from_slice(buf));
-        // SAFETY: the bytes are this socket's, and nothing touches them before `sent`.
+        // SAFETY: this socket owns the bytes, and nothing touches them until `sent` is called.
         unsafe { self.ring().send(Rc::clone(self), &bytes) };
     }
 
     pub(in crate::engine::native) fn sent(self: Rc<Self>, result: i32) {
         let (mut bytes, count) = (self.sending.borrow_mut(), result.max(0) as usize);
         if count < bytes.len() {
-            // Also after an error, which the task then meets again. The ring must not wait for room: after the
-            // peer's FIN, io_uring would block one of the kernel's workers on it.
+            // This also handles errors, which the task then hits again. The send must not wait for buffer space in the
+            // ring: after the peer's FIN, io_uring would block a kernel worker on it.
             self.send.step.set(Step::Stalled);
             let rest = Bytes::from(std::mem::take(&mut *bytes)).slice(count..);
             return crate::spawn("send", Rc::clone(&self).send_rest(rest)).detach();
@@ -163,7 +165,7 @@ impl InRing {
         self.send.end(Step::Idle);
     }
 
-    /// Has the kernel send now what would wait for the next enter.
+    /// Submits a queued send now instead of at the next `io_uring_enter`.
     pub(super) fn hurry(&self) {
         if self.send.step.get() == Step::InRing {
             self.socket.operations.kernel().enter_without_waiting();

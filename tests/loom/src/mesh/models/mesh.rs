@@ -1,4 +1,4 @@
-//! The whole mesh between two shards: links, credits, replies and drain tasks.
+//! Models of the whole mesh between two shards: links, credits, replies and drain tasks.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -20,7 +20,7 @@ fn two_shards(capacity: usize) -> (Ends, Ends) {
 const ZERO: ShardId = ShardId(0);
 const ONE: ShardId = ShardId(1);
 
-/// Serves until `requests` were handled and answered, then leaves.
+/// Handles `requests` requests and then leaves the mesh. Returns them in handling order.
 fn serve(ends: Ends, requests: usize) -> Vec<u32> {
     run_shard(ends.shard(), async move {
         let handled = Rc::new(RefCell::new(Vec::new()));
@@ -58,7 +58,7 @@ fn sends_wait_for_their_credit_and_are_handled_in_order() {
         let serving = loom::thread::spawn(move || serve(other, 2));
         run_shard(ZERO, async move {
             let mesh = ends.attach();
-            // The replies are forgotten: their credits come back all the same.
+            // Dropping a pending reply still releases its credit.
             drop(mesh.send(ONE, 0).await);
             drop(mesh.send(ONE, 1).await);
         });
@@ -78,7 +78,7 @@ fn two_shards_that_ask_each_other_with_one_credit_both_go_on() {
             })
         };
         let other = loom::thread::spawn(move || ask(one, ZERO));
-        // Whoever is through first leaves, and the other one may go without its answer.
+        // The shard that finishes first leaves the mesh, so the other may get no reply.
         let replies = [ask(zero, ONE), other.join().unwrap()];
         assert!(replies.contains(&Ok(101)), "{replies:?}");
         assert!(

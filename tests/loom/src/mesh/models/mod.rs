@@ -1,4 +1,4 @@
-//! Each model is a few operations of few threads, in every order that the bound allows.
+//! The loom models. Each runs a few operations on a few threads, in every interleaving within its preemption bound.
 
 mod mesh;
 mod ready_set;
@@ -9,7 +9,7 @@ mod wake_cell;
 /// still switch freely wherever one waits or ends.
 fn check(preemptions: usize, model: impl Fn() + Send + Sync + 'static) {
     let mut builder = loom::model::Builder::new();
-    // The environment may ask for more.
+    // `LOOM_MAX_PREEMPTIONS` takes precedence.
     builder.preemption_bound = builder.preemption_bound.or(Some(preemptions));
     builder.max_branches = 10_000;
     builder.check(model);

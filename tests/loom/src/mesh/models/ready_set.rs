@@ -1,4 +1,4 @@
-//! The ready set: no mark is lost, and none wakes before there is enough.
+//! Models of the ready set: no mark is lost, and the waiter is not woken below its threshold.
 
 use loom::future::block_on;
 

@@ -1,4 +1,4 @@
-//! The ring alone: nothing lost, nothing twice, in order, and what is left in it is dropped.
+//! Models of the ring: items arrive exactly once and in order, and leftover items are dropped.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -51,7 +51,7 @@ fn a_full_ring_gives_the_item_back_and_takes_it_once_there_is_room() {
     });
 }
 
-/// Counts its drops. Not loom's atomics: what counts must add nothing to the model.
+/// A value that counts its drops. Uses std atomics, so that counting adds no synchronization to the model.
 struct Counted(Arc<AtomicUsize>);
 
 impl Drop for Counted {

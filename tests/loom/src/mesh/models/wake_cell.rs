@@ -1,4 +1,4 @@
-//! The sleep and wake protocol: no wake is lost. A lost one is a deadlock, which loom reports.
+//! Models of the sleep and wake protocol. A lost wakeup is a deadlock, which loom reports.
 
 use std::future::poll_fn;
 use std::task::Poll;
@@ -10,7 +10,7 @@ use crate::mesh::ring::{Consumer, ring};
 use crate::mesh::sync::{Arc, AtomicUsize, Ordering};
 use crate::mesh::wake_cell::WakeCell;
 
-/// The sleeper as the mesh has it: pops until all `items` came, and sleeps when there is none.
+/// Pops `items` items, sleeping while the rings are empty, as the mesh's drain task does.
 async fn pop_all(consumers: &[Consumer<u32>], bell: &WakeCell, items: usize) -> Vec<u32> {
     let mut popped = Vec::new();
     poll_fn(move |cx| {
@@ -101,7 +101,7 @@ fn an_announcement_is_rung_by_one_ringer_alone() {
             thread.join().unwrap();
         }
         assert_eq!(rings.load(Ordering::Relaxed), 1);
-        assert!(!bell.ring(), "nobody sleeps");
+        assert!(!bell.ring(), "the sleeper is already awake");
     });
 }
 
