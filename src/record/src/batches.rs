@@ -1,11 +1,11 @@
-//! A run of batches, one after the other, as a segment or a fetch holds them.
+//! Iteration over consecutive record batches, as stored in a segment or returned by a fetch.
 
 use std::ops::Range;
 
 use crate::error::RecordError;
 use crate::header::BatchHeader;
 
-/// One batch of a run: its header and where its bytes are in the run.
+/// The header and byte range of one batch within a buffer of batches.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BatchRange {
     /// The batch's header.
@@ -14,15 +14,14 @@ pub struct BatchRange {
     pub range: Range<usize>,
 }
 
-/// Iterates over the batches in `bytes`, looking at headers only and allocating nothing.
+/// Iterates over the batches in `bytes`. Parses only headers, does not verify checksums and does not allocate.
 ///
-/// Ends after the last byte, or after the first error: what is not a header, or a batch that is not
-/// wholly there (`Truncated`). Checksums are not looked at.
+/// Iteration ends after the last byte or after the first error: an invalid header or an incomplete batch (`Truncated`).
 pub fn batches(bytes: &[u8]) -> Batches<'_> {
     Batches { bytes, at: 0 }
 }
 
-/// See [`batches`].
+/// The iterator returned by [`batches`].
 #[derive(Debug, Clone)]
 pub struct Batches<'a> {
     bytes: &'a [u8],
@@ -30,7 +29,7 @@ pub struct Batches<'a> {
 }
 
 impl Batches<'_> {
-    /// Where the next batch begins; after an error, where the batch at fault begins.
+    /// Returns the byte position of the next batch or, after an error, of the invalid batch.
     pub fn position(&self) -> usize {
         self.at
     }
@@ -108,7 +107,7 @@ mod tests {
                 found.next(),
                 Some(Err(RecordError::Truncated { .. }))
             ));
-            assert_eq!(found.position(), len, "where the batch at fault begins");
+            assert_eq!(found.position(), len, "the position should be the start of the invalid batch");
             assert_eq!(found.next(), None);
         }
     }

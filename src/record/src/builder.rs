@@ -1,4 +1,4 @@
-//! Making batches: for internal topics, which we write ourselves, and for tests.
+//! Builds record batches, for the broker's internal topics and for tests.
 
 use bytes::Bytes;
 
@@ -12,7 +12,7 @@ use crate::rewrite::finish;
 use crate::varint::{put_varlong, varlong_bytes};
 use crate::workspace::Workspace;
 
-/// A record to be put into a batch.
+/// A record to add to a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct NewRecord<'a> {
     /// Unix ms, or [`NO_TIMESTAMP`].
@@ -25,10 +25,9 @@ pub struct NewRecord<'a> {
     pub headers: &'a [Header<'a>],
 }
 
-/// Gathers records and makes one batch of them.
+/// A builder that collects records into one batch.
 ///
-/// The caller bounds what it puts in: a batch whose length does not fit 31 bits is a fault of ours and
-/// panics.
+/// The caller must limit the total size: the builder panics if the batch length does not fit in 31 bits.
 #[derive(Debug, Clone)]
 pub struct BatchBuilder {
     header: BatchHeader,
@@ -43,7 +42,8 @@ impl Default for BatchBuilder {
 }
 
 impl BatchBuilder {
-    /// An empty, uncompressed batch at offset 0, of no producer and no leader epoch: what a client sends.
+    /// Creates an empty, uncompressed batch with base offset 0, no producer ID and no leader epoch, as a client would
+    /// send it.
     pub fn new() -> BatchBuilder {
         BatchBuilder {
             header: BatchHeader {
@@ -65,21 +65,21 @@ impl BatchBuilder {
         }
     }
 
-    /// The first record's offset.
+    /// Sets the offset of the first record.
     #[must_use]
     pub fn base_offset(mut self, base_offset: i64) -> BatchBuilder {
         self.header.base_offset = base_offset;
         self
     }
 
-    /// The appending leader's epoch.
+    /// Sets the partition leader epoch.
     #[must_use]
     pub fn leader_epoch(mut self, partition_leader_epoch: i32) -> BatchBuilder {
         self.header.partition_leader_epoch = partition_leader_epoch;
         self
     }
 
-    /// How to compress.
+    /// Sets the compression codec and level.
     #[must_use]
     pub fn compression(mut self, compression: Compression) -> BatchBuilder {
         self.compression = compression;
@@ -87,7 +87,7 @@ impl BatchBuilder {
         self
     }
 
-    /// From an idempotent producer.
+    /// Sets the producer ID, epoch and base sequence of an idempotent producer.
     #[must_use]
     pub fn producer(
         mut self,
@@ -101,35 +101,35 @@ impl BatchBuilder {
         self
     }
 
-    /// Part of a transaction.
+    /// Sets whether the batch is part of a transaction.
     #[must_use]
     pub fn transactional(mut self, transactional: bool) -> BatchBuilder {
         self.header.attributes = self.header.attributes.with_transactional(transactional);
         self
     }
 
-    /// Of control records.
+    /// Sets whether the batch contains control records.
     #[must_use]
     pub fn control(mut self, control: bool) -> BatchBuilder {
         self.header.attributes = self.header.attributes.with_control(control);
         self
     }
 
-    /// Who gave the timestamps. Under LogAppendTime the greatest of the records' is the batch's.
+    /// Sets the timestamp type. With LogAppendTime, the largest record timestamp becomes the batch's timestamp.
     #[must_use]
     pub fn timestamp_type(mut self, timestamp_type: TimestampType) -> BatchBuilder {
         self.header.attributes = self.header.attributes.with_timestamp_type(timestamp_type);
         self
     }
 
-    /// Puts a record at the end.
+    /// Appends a record.
     #[must_use]
     pub fn record(mut self, record: NewRecord<'_>) -> BatchBuilder {
         self.push(record);
         self
     }
 
-    /// [`BatchBuilder::record`] in a loop.
+    /// Appends a record. Like [`BatchBuilder::record`], but takes `&mut self` for use in loops.
     pub fn push(&mut self, record: NewRecord<'_>) {
         let header = &mut self.header;
         if header.record_count == 0 {
@@ -138,7 +138,7 @@ impl BatchBuilder {
         header.record_count = header
             .record_count
             .checked_add(1)
-            .expect("a batch is bounded by its caller");
+            .expect("the caller limits the number of records");
         header.last_offset_delta = header.record_count - 1;
         header.max_timestamp = header.max_timestamp.max(record.timestamp);
         let timestamp_delta = record.timestamp.wrapping_sub(header.base_timestamp);
@@ -150,22 +150,22 @@ impl BatchBuilder {
         );
     }
 
-    /// How many records there are.
+    /// Returns the number of records added so far.
     pub fn record_count(&self) -> u32 {
         self.header.record_count.cast_unsigned()
     }
 
-    /// How long the batch would be without compression.
+    /// Returns the size of the batch without compression, including its header.
     pub fn uncompressed_bytes(&self) -> usize {
         HEADER_BYTES + self.records.len()
     }
 
-    /// The batch, with its length and checksum.
+    /// Returns the encoded batch, with its length and checksum filled in.
     pub fn build(self) -> Bytes {
         self.build_with(&mut Workspace::new())
     }
 
-    /// [`BatchBuilder::build`] with the shard's codec contexts.
+    /// Like [`BatchBuilder::build`], but reuses the codec contexts in `workspace`.
     pub fn build_with(mut self, workspace: &mut Workspace) -> Bytes {
         let mut out = Vec::with_capacity(self.uncompressed_bytes());
         out.resize(HEADER_BYTES, 0);

@@ -1,12 +1,12 @@
-//! The batch's checksum: CRC-32C (Castagnoli, as in iSCSI) from the attributes to the end.
+//! The batch checksum: CRC-32C (Castagnoli, as in iSCSI) over the bytes from the attributes to the end of the batch.
 
 #[cfg(target_arch = "x86_64")]
 mod short;
 
 use crate::header::{AT_ATTRIBUTES, BatchHeader};
 
-/// CRC-32C of any bytes. The only place that calls `crc_fast`: asked with one set of parameters, the program
-/// carries no tables for forty others.
+/// Returns the CRC-32C of `bytes`. This is the only caller of `crc_fast`; using a single parameter set keeps the tables
+/// of its forty other algorithms out of the binary.
 pub fn crc32c(bytes: &[u8]) -> u32 {
     #[cfg(target_arch = "x86_64")]
     if let Some(crc) = short::crc32c(bytes) {
@@ -15,21 +15,21 @@ pub fn crc32c(bytes: &[u8]) -> u32 {
     crc_fast::crc32_iscsi(bytes)
 }
 
-/// The checksum that `batch`, one whole batch and nothing more, should have. `None` if it is too short
-/// to have one.
+/// Computes the checksum of `batch`, which must be exactly one batch. Returns `None` if the batch is too short to have
+/// a checksum.
 pub fn computed_crc(batch: &[u8]) -> Option<u32> {
     batch.get(AT_ATTRIBUTES..).map(crc32c)
 }
 
-/// Whether `batch`, one whole batch and nothing more, has the checksum that its header states.
+/// Returns whether `batch` is exactly one batch and its checksum matches the one in its header.
 pub fn crc_is_valid(batch: &[u8]) -> bool {
     BatchHeader::parse(batch).is_ok_and(|header| {
         header.total_bytes() == batch.len() && computed_crc(batch) == Some(header.crc)
     })
 }
 
-/// The checksum of two parts one after the other, of which these are the checksums (Adler, as zlib's
-/// `crc32_combine`): for bytes that do not lie together.
+/// Returns the checksum of two concatenated buffers, given their checksums and the length of the second. For
+/// non-contiguous data; uses Adler's method from zlib's `crc32_combine`.
 pub fn joined_crc(first: u32, second: u32, second_bytes: usize) -> u32 {
     let (mut left, mut shift, mut square) = (second_bytes, ONE, X_TO_8);
     while left > 0 {
@@ -42,12 +42,12 @@ pub fn joined_crc(first: u32, second: u32, second_bytes: usize) -> u32 {
     product(shift, first) ^ second
 }
 
-/// CRC-32C's polynomial; as in its checksums, the coefficient of x^0 is the highest bit.
+/// The CRC-32C polynomial in reflected form: the highest bit is the coefficient of x^0.
 const POLYNOMIAL: u32 = 0x82f6_3b78;
 const ONE: u32 = 1 << 31;
 const X_TO_8: u32 = ONE >> 8;
 
-/// Modulo the polynomial.
+/// Multiplies `a` and `b` modulo the polynomial.
 fn product(a: u32, mut b: u32) -> u32 {
     let mut sum = 0;
     for bit in (0..32).rev() {

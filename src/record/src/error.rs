@@ -1,118 +1,118 @@
-//! What can be wrong with a batch, with the facts, and the kind of Kafka error each is.
+//! Batch parsing and validation errors, and the Kafka error that each maps to.
 
 use std::fmt;
 
 use crate::codec::Codec;
 
-/// At most this many bad records are described; the others are only counted.
+/// The maximum number of invalid records described per batch. Further ones are only counted.
 pub const RECORD_PROBLEMS_MAX: usize = 64;
 
-/// The kinds of Kafka error that a batch can earn. The broker maps each to one error code.
+/// The category of a batch error. The broker maps each to one Kafka error code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ErrorKind {
-    /// CORRUPT_MESSAGE: the bytes are not what was sent, or not a batch at all. Clients try again.
+    /// CORRUPT_MESSAGE: the data was corrupted in transit or is not a batch. Clients retry.
     CorruptMessage,
-    /// INVALID_RECORD: the bytes arrived as sent and break a rule. Clients give up.
+    /// INVALID_RECORD: the data arrived intact but fails validation. Clients do not retry.
     InvalidRecord,
-    /// INVALID_TIMESTAMP: a timestamp lies outside what the topic accepts.
+    /// INVALID_TIMESTAMP: a timestamp is outside the range that the topic accepts.
     InvalidTimestamp,
     /// MESSAGE_TOO_LARGE: the batch is larger than `max.message.bytes`.
     MessageTooLarge,
-    /// UNSUPPORTED_COMPRESSION_TYPE: no such codec, or not in this version of Produce.
+    /// UNSUPPORTED_COMPRESSION_TYPE: the codec is unknown or not allowed in this Produce version.
     UnsupportedCompressionType,
 }
 
-/// Why a batch was refused.
+/// The reason that a batch was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
-    /// There is no batch.
+    /// The input is empty.
     #[error("no record batch")]
     Empty,
-    /// The bytes end inside the batch.
-    #[error("the batch needs {need} bytes and {have} are there")]
+    /// The input ends in the middle of the batch.
+    #[error("truncated record batch: expected {need} bytes, found {have}")]
     Truncated {
-        /// Bytes present.
+        /// The number of bytes available.
         have: usize,
-        /// Bytes that the batch needs, as far as could be told.
+        /// The number of bytes required, as far as the available input shows.
         need: usize,
     },
-    /// The batch's length field is impossible.
-    #[error("the batch's length field says {length}")]
+    /// The batch length field is invalid.
+    #[error("invalid record batch length {length}")]
     LengthImpossible {
-        /// What the field says.
+        /// The value of the length field.
         length: i32,
     },
-    /// A message set of magic 0 or 1.
-    #[error("magic {magic} is older than the record batch of magic 2")]
+    /// A legacy message set (magic 0 or 1).
+    #[error("message format v{magic} is not supported; use record batches (magic 2)")]
     OldMagic {
-        /// The magic found.
+        /// The magic byte.
         magic: i8,
     },
-    /// A magic that no Kafka has written.
-    #[error("unknown magic {magic}")]
+    /// A magic byte that no Kafka version uses.
+    #[error("unknown record batch magic {magic}")]
     UnknownMagic {
-        /// The magic found.
+        /// The magic byte.
         magic: i8,
     },
-    /// The checksum over attributes to end does not fit.
-    #[error("stored crc {stored:#010x}, computed crc {computed:#010x}")]
+    /// The batch's CRC does not match its contents.
+    #[error("record batch is corrupt: stored crc {stored:#010x}, computed crc {computed:#010x}")]
     ChecksumMismatch {
-        /// The header's.
+        /// The CRC in the header.
         stored: u32,
-        /// That of the bytes.
+        /// The CRC computed from the batch.
         computed: u32,
     },
-    /// Bytes follow the batch where exactly one is allowed.
-    #[error("{bytes} bytes follow the one allowed batch")]
+    /// Extra bytes follow the batch where exactly one batch is allowed.
+    #[error("expected exactly one record batch, found {bytes} extra bytes after it")]
     TrailingBytes {
-        /// How many.
+        /// The number of extra bytes.
         bytes: usize,
     },
     /// The batch is larger than the topic accepts.
-    #[error("the batch has {bytes} bytes, more than the {bytes_max} allowed")]
+    #[error("record batch of {bytes} bytes exceeds the limit of {bytes_max} bytes")]
     TooLarge {
-        /// The batch's bytes, header included.
+        /// The batch size, including the header.
         bytes: usize,
         /// The topic's `max.message.bytes`.
         bytes_max: usize,
     },
     /// The attributes name a codec that does not exist.
-    #[error("unknown codec {id}")]
+    #[error("unknown compression codec {id}")]
     UnknownCodec {
         /// The codec's id, 5 to 7.
         id: u8,
     },
-    /// A codec that the caller's protocol version may not use.
+    /// The codec is not allowed in the request's protocol version.
     #[error("{codec} is not allowed in this version of Produce")]
     CodecNotAllowed {
         /// The codec.
         codec: Codec,
     },
-    /// Attribute bits that mean nothing, or that a producer may not set.
-    #[error("attributes {attributes:#06x} have bits that a producer may not set")]
+    /// The attributes have bits that are undefined or that producers may not set.
+    #[error("batch attributes {attributes:#06x} have bits that a producer may not set")]
     AttributesNotAllowed {
-        /// All sixteen bits.
+        /// The full attributes field.
         attributes: u16,
     },
     /// A producer sent a control batch.
     #[error("producers may not write control records")]
     ControlBatch,
-    /// A producer's batch must begin at offset 0; the broker gives the real one.
-    #[error("the base offset should be 0 and is {base_offset}")]
+    /// A produced batch has a nonzero base offset. Offsets are assigned by the broker.
+    #[error("the base offset of a produced batch must be 0, but is {base_offset}")]
     BaseOffsetNotZero {
         /// The header's base offset.
         base_offset: i64,
     },
     /// The record count is not positive, or does not agree with the last offset delta.
-    #[error("{record_count} records with a last offset delta of {last_offset_delta}")]
+    #[error("invalid record count {record_count} for last offset delta {last_offset_delta}")]
     CountMismatch {
         /// The header's record count.
         record_count: i32,
         /// The header's last offset delta.
         last_offset_delta: i32,
     },
-    /// Producer id, epoch and base sequence do not go together.
-    #[error("producer id {producer_id}, epoch {producer_epoch}, base sequence {base_sequence}")]
+    /// The batch has a producer ID but a negative epoch or base sequence.
+    #[error("producer id {producer_id} has a negative epoch ({producer_epoch}) or base sequence ({base_sequence})")]
     ProducerFields {
         /// The header's producer id.
         producer_id: i64,
@@ -121,20 +121,20 @@ pub enum RecordError {
         /// The header's base sequence.
         base_sequence: i32,
     },
-    /// A record's bytes make no sense.
-    #[error("record {index}: {reason}")]
+    /// A record cannot be parsed.
+    #[error("record {index} is malformed: {reason}")]
     MalformedRecord {
-        /// The record's place in the batch, from 0.
+        /// The zero-based index of the record in the batch.
         index: u32,
-        /// What is wrong.
+        /// A description of the defect.
         reason: &'static str,
     },
-    /// A record's offset delta is not its place in the batch.
-    #[error("record {index} has offset delta {offset_delta}")]
+    /// A record's offset delta differs from its index in the batch.
+    #[error("record {index} has offset delta {offset_delta}, expected {index}")]
     OffsetDelta {
-        /// The record's place in the batch, from 0.
+        /// The zero-based index of the record in the batch.
         index: u32,
-        /// Its offset delta.
+        /// The record's offset delta.
         offset_delta: i32,
     },
     /// Bytes remain after the last record.
@@ -143,43 +143,43 @@ pub enum RecordError {
         /// The header's record count.
         record_count: u32,
     },
-    /// The compressed bytes do not decompress.
-    #[error("{codec}: {reason}")]
+    /// Decompression failed.
+    #[error("{codec} decompression failed: {reason}")]
     Decompress {
         /// The batch's codec.
         codec: Codec,
-        /// What the codec says.
+        /// The codec's error message.
         reason: Box<str>,
     },
     /// The records decompress to more than the limit.
     #[error("the records decompress to more than {bytes_max} bytes")]
     DecompressedTooLarge {
-        /// The limit.
+        /// The limit, in bytes.
         bytes_max: u64,
     },
-    /// One record is larger than what may be held in memory at once.
-    #[error("record {index} has {bytes} bytes, more than the {bytes_max} allowed")]
+    /// A record exceeds the size limit for buffering it in memory.
+    #[error("record {index} of {bytes} bytes exceeds the limit of {bytes_max} bytes")]
     RecordTooLarge {
-        /// The record's place in the batch, from 0.
+        /// The zero-based index of the record in the batch.
         index: u32,
-        /// Its bytes.
+        /// The record's size.
         bytes: u64,
-        /// The limit.
+        /// The limit, in bytes.
         bytes_max: u64,
     },
-    /// The rewritten batch does not fit a batch's length field.
-    #[error("the rewritten batch would have {bytes} bytes")]
+    /// The rewritten batch is too large for the batch length field.
+    #[error("the rewritten batch is too large: {bytes} bytes")]
     RewrittenTooLarge {
-        /// Its bytes.
+        /// The size of the rewritten batch.
         bytes: usize,
     },
-    /// Records that break a rule of the topic, each with its place.
+    /// Individual records violate the topic's key or timestamp rules.
     #[error("{0}")]
     Records(RecordProblems),
 }
 
 impl RecordError {
-    /// The kind of Kafka error this is.
+    /// Returns the category of Kafka error to report.
     pub fn kind(&self) -> ErrorKind {
         match self {
             RecordError::LengthImpossible { .. }
@@ -191,7 +191,7 @@ impl RecordError {
             RecordError::UnknownCodec { .. } | RecordError::CodecNotAllowed { .. } => {
                 ErrorKind::UnsupportedCompressionType
             }
-            // Kafka finds no batch where one is not wholly there.
+            // Kafka treats a truncated batch like a missing one.
             RecordError::Empty
             | RecordError::Truncated { .. }
             | RecordError::OldMagic { .. }
@@ -211,7 +211,7 @@ impl RecordError {
         }
     }
 
-    /// The records at fault, where the error is theirs: they become `record_errors` of the response.
+    /// Returns the per-record errors, if any, for the `record_errors` field of the Produce response.
     pub fn problems(&self) -> Option<&RecordProblems> {
         match self {
             RecordError::Records(problems) => Some(problems),
@@ -220,16 +220,16 @@ impl RecordError {
     }
 }
 
-/// One record that breaks a rule of its topic.
+/// A validation error for one record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecordProblem {
-    /// The record's place in the batch, from 0: `batch_index` of the response.
+    /// The zero-based index of the record in the batch: `batch_index` in the Produce response.
     pub batch_index: u32,
-    /// What is wrong with it.
+    /// The rule that the record violates.
     pub kind: ProblemKind,
 }
 
-/// What is wrong with one record.
+/// The reason that a record failed validation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProblemKind {
     /// A compacted topic's record has no key.
@@ -238,18 +238,17 @@ pub enum ProblemKind {
     TimestampOutOfRange {
         /// The record's timestamp.
         timestamp: i64,
-        /// The least accepted: now less `message.timestamp.before.max.ms`.
+        /// The earliest accepted timestamp: now minus `message.timestamp.before.max.ms`.
         earliest: i64,
-        /// The greatest accepted: now plus `message.timestamp.after.max.ms`.
+        /// The latest accepted timestamp: now plus `message.timestamp.after.max.ms`.
         latest: i64,
     },
-    /// The batch claims that the broker gave it its timestamp.
+    /// The producer set the timestamp type to LogAppendTime.
     TimestampTypeNotAllowed,
 }
 
 impl RecordProblem {
-    /// The sentence that Kafka puts into `batch_index_error_message`. `partition` is Kafka's spelling of
-    /// the partition, as in `orders-3`.
+    /// Returns Kafka's text for `batch_index_error_message`. `partition` is in Kafka's format, such as `orders-3`.
     pub fn message(&self, partition: &str) -> String {
         match self.kind {
             ProblemKind::KeyMissing => {
@@ -275,7 +274,7 @@ impl RecordProblem {
     }
 }
 
-/// All records of a batch that break a rule: the first [`RECORD_PROBLEMS_MAX`] described, all counted.
+/// The per-record errors of a batch. All are counted, and the first [`RECORD_PROBLEMS_MAX`] are kept.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RecordProblems {
     described: Vec<RecordProblem>,
@@ -295,12 +294,12 @@ impl RecordProblems {
         }
     }
 
-    /// The first problems, by place in the batch.
+    /// Returns the errors that were kept, in record order.
     pub fn described(&self) -> &[RecordProblem] {
         &self.described
     }
 
-    /// How many records are at fault, described or not.
+    /// Returns the total number of invalid records.
     pub fn count(&self) -> u32 {
         self.count
     }
@@ -309,7 +308,7 @@ impl RecordProblems {
         self.count == 0
     }
 
-    /// One bad timestamp makes the batch's error INVALID_TIMESTAMP, as in Kafka.
+    /// Returns the error category for the batch. As in Kafka, any invalid timestamp makes it INVALID_TIMESTAMP.
     pub fn kind(&self) -> ErrorKind {
         if self.timestamps {
             ErrorKind::InvalidTimestamp
@@ -318,7 +317,7 @@ impl RecordProblems {
         }
     }
 
-    /// The sentence that Kafka puts into the partition's `error_message`.
+    /// Returns Kafka's text for the partition's `error_message`.
     pub fn message(&self, partition: &str) -> String {
         if self.timestamps {
             return "One or more records have been rejected due to invalid timestamp".into();
@@ -346,6 +345,6 @@ impl RecordProblems {
 
 impl fmt::Display for RecordProblems {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} records break a rule of the topic", self.count)
+        write!(f, "{} records have a missing key or an invalid timestamp", self.count)
     }
 }

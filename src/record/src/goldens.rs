@@ -1,4 +1,4 @@
-//! Bytes that real clients wrote and what a real broker made of them; see `testdata/README.md`.
+//! Golden tests against batches written by real clients and rewritten by a real Kafka broker. See `testdata/README.md`.
 
 use bytes::Bytes;
 
@@ -41,7 +41,7 @@ fn log_append_time_header(codec: Codec) -> &'static [u8; HEADER_BYTES] {
     }
 }
 
-/// As the program that made the goldens makes them: nine parts of ten compress well, one does not.
+/// Returns the filler bytes used by the program that generated the golden files: 90% compressible, 10% random.
 fn filler(seed: i32, len: usize) -> Vec<u8> {
     let step = |x: i32| x.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
     let mut x = step(seed);
@@ -216,7 +216,7 @@ fn java_batches_are_valid_and_need_no_rewriting() {
         assert_eq!(
             rewritten.batch.as_ptr(),
             batch.as_ptr(),
-            "the very same bytes"
+            "the batch should not be copied"
         );
     }
     let valid = validate(&golden("java-transactional"), &rules(), T0, &mut workspace).unwrap();
@@ -323,7 +323,7 @@ fn packing_gives_the_header_that_kafka_gives_but_for_length_and_checksum() {
     assert_eq!(read(&ours.batch), read(&golden("java-none-to-gzip")));
 }
 
-/// Ours in the form of `java-errors.txt`.
+/// Formats the validation errors for `batch` like `java-errors.txt`.
 fn described(rules: &ValidationRules, batch: &[u8]) -> String {
     let error = validate(batch, rules, T0, &mut Workspace::new()).unwrap_err();
     let problems = error.problems().unwrap();

@@ -1,47 +1,47 @@
-//! The batch's 61-byte header, and the few fields that are patched in place.
+//! The 61-byte record batch header, and functions that patch its fields in place.
 
 use crate::codec::Codec;
 use crate::crc;
 use crate::error::RecordError;
 
-/// Bytes of a v2 batch before its records.
+/// The size of a v2 batch header.
 pub const HEADER_BYTES: usize = 61;
-/// Bytes before those which the length field counts: base offset and the length itself.
+/// The size of the base offset and length fields, which the batch length does not include.
 pub const LENGTH_PREFIX_BYTES: usize = 12;
-/// The magic of the only format spoken here.
+/// The magic byte of the only supported message format.
 pub const MAGIC: i8 = 2;
-/// "No timestamp".
+/// The timestamp of a record that has none.
 pub const NO_TIMESTAMP: i64 = -1;
-/// "No producer id": the producer is not idempotent.
+/// The producer ID of a non-idempotent producer.
 pub const NO_PRODUCER_ID: i64 = -1;
-/// "No producer epoch".
+/// The producer epoch of a non-idempotent producer.
 pub const NO_PRODUCER_EPOCH: i16 = -1;
-/// "No sequence".
+/// The base sequence of a batch without sequence numbers.
 pub const NO_SEQUENCE: i32 = -1;
-/// "No leader epoch", as producers send it.
+/// The partition leader epoch in batches sent by producers.
 pub const NO_LEADER_EPOCH: i32 = -1;
 
 const LENGTH_MIN: i32 = (HEADER_BYTES - LENGTH_PREFIX_BYTES) as i32;
-/// The shortest legacy message: below that, Kafka calls a length corrupt whatever the magic.
+/// The length of the shortest legacy message. Kafka treats shorter lengths as corrupt regardless of the magic byte.
 const LEGACY_LENGTH_MIN: i32 = 14;
 const AT_LEADER_EPOCH: usize = 12;
 const AT_MAGIC: usize = 16;
 const AT_CRC: usize = 17;
-/// Where the checksum's reach begins; it ends with the batch.
+/// The position of the attributes. The checksum covers everything from here to the end of the batch.
 pub(crate) const AT_ATTRIBUTES: usize = 21;
 const AT_MAX_TIMESTAMP: usize = 35;
 
-/// Who gives the records their timestamps.
+/// The source of a batch's timestamps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum TimestampType {
-    /// The producer: each record has its own.
+    /// The producer sets each record's timestamp.
     #[default]
     CreateTime,
-    /// The broker: the batch's `max_timestamp` is that of all its records.
+    /// The broker sets the batch's `max_timestamp`, which applies to all of its records.
     LogAppendTime,
 }
 
-/// The batch's sixteen attribute bits; the codec among them is one that exists.
+/// The 16-bit attributes field of a batch. Always contains a valid codec ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Attributes(u16);
 
@@ -53,10 +53,10 @@ impl Attributes {
     const DELETE_HORIZON: u16 = 0x40;
     const KNOWN: u16 = 0x7f;
 
-    /// From the header's bits, whatever the unknown ones are.
+    /// Parses the attributes field. Unknown bits are preserved.
     ///
     /// # Errors
-    /// `UnknownCodec` for codec ids 5 to 7.
+    /// `UnknownCodec` for codec IDs 5 to 7.
     pub fn from_bits(bits: u16) -> Result<Attributes, RecordError> {
         let id = (bits & Self::CODEC) as u8;
         Codec::from_id(id)
@@ -64,17 +64,17 @@ impl Attributes {
             .ok_or(RecordError::UnknownCodec { id })
     }
 
-    /// The sixteen bits.
+    /// Returns the raw attributes field.
     pub fn bits(self) -> u16 {
         self.0
     }
 
-    /// How the records are compressed.
+    /// Returns the compression codec.
     pub fn codec(self) -> Codec {
-        Codec::from_id((self.0 & Self::CODEC) as u8).expect("checked when the attributes were made")
+        Codec::from_id((self.0 & Self::CODEC) as u8).expect("the codec ID was validated on construction")
     }
 
-    /// Who gave the records their timestamps.
+    /// Returns the timestamp type.
     pub fn timestamp_type(self) -> TimestampType {
         if self.0 & Self::TIMESTAMP_TYPE == 0 {
             TimestampType::CreateTime
@@ -83,45 +83,46 @@ impl Attributes {
         }
     }
 
-    /// Part of a transaction.
+    /// Returns whether the batch is part of a transaction.
     pub fn is_transactional(self) -> bool {
         self.0 & Self::TRANSACTIONAL != 0
     }
 
-    /// Holds control records (transaction markers), never for applications.
+    /// Returns whether the batch contains control records (transaction markers), which applications never see.
     pub fn is_control(self) -> bool {
         self.0 & Self::CONTROL != 0
     }
 
-    /// `base_timestamp` is the time from which tombstones may be dropped (KIP-534). Only a cleaner sets it.
+    /// Returns whether `base_timestamp` is the delete horizon, after which tombstones may be removed (KIP-534). Only
+    /// the log cleaner sets this bit.
     pub fn has_delete_horizon(self) -> bool {
         self.0 & Self::DELETE_HORIZON != 0
     }
 
-    /// The same with `base_timestamp` as the delete horizon.
+    /// Returns a copy with the delete horizon bit set.
     #[must_use]
     pub fn with_delete_horizon(self) -> Attributes {
         Attributes(self.0 | Self::DELETE_HORIZON)
     }
 
-    /// Those of a batch without records: no codec and no delete horizon.
+    /// Returns the attributes for an empty batch: a copy without codec and delete horizon.
     #[must_use]
     pub(crate) fn emptied(self) -> Attributes {
         Attributes(self.0 & !(Self::CODEC | Self::DELETE_HORIZON))
     }
 
-    /// Whether bits are set that mean nothing.
+    /// Returns whether any undefined bits are set.
     pub fn has_unknown_bits(self) -> bool {
         self.0 & !Self::KNOWN != 0
     }
 
-    /// The same with another codec.
+    /// Returns a copy with the given codec.
     #[must_use]
     pub fn with_codec(self, codec: Codec) -> Attributes {
         Attributes(self.0 & !Self::CODEC | u16::from(codec.id()))
     }
 
-    /// The same with another timestamp type.
+    /// Returns a copy with the given timestamp type.
     #[must_use]
     pub fn with_timestamp_type(self, timestamp_type: TimestampType) -> Attributes {
         match timestamp_type {
@@ -130,7 +131,7 @@ impl Attributes {
         }
     }
 
-    /// The same, part of a transaction or not.
+    /// Returns a copy with the transactional bit set or cleared.
     #[must_use]
     pub fn with_transactional(self, transactional: bool) -> Attributes {
         Attributes(if transactional {
@@ -140,7 +141,7 @@ impl Attributes {
         })
     }
 
-    /// The same, with control records or not.
+    /// Returns a copy with the control bit set or cleared.
     #[must_use]
     pub fn with_control(self, control: bool) -> Attributes {
         Attributes(if control {
@@ -151,37 +152,37 @@ impl Attributes {
     }
 }
 
-/// A v2 batch's header. All fields as they are in the bytes.
+/// The header of a v2 record batch, with all fields as encoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BatchHeader {
     /// The first record's offset.
     pub base_offset: i64,
-    /// Bytes after the length field: at least those of the rest of the header.
+    /// The number of bytes after the length field; at least the size of the rest of the header.
     pub batch_length: u32,
     /// The epoch of the leader that appended the batch.
     pub partition_leader_epoch: i32,
     /// CRC-32C from the attributes to the end.
     pub crc: u32,
-    /// Codec, timestamp type, transactional, control.
+    /// The codec, timestamp type, and transactional and control flags.
     pub attributes: Attributes,
-    /// The last record's offset less the base offset.
+    /// The last record's offset minus the base offset.
     pub last_offset_delta: i32,
-    /// What the records' timestamp deltas count from.
+    /// The timestamp that the records' timestamp deltas are relative to.
     pub base_timestamp: i64,
-    /// The greatest timestamp of the records.
+    /// The largest record timestamp.
     pub max_timestamp: i64,
-    /// Who produced it, or [`NO_PRODUCER_ID`].
+    /// The producer ID, or [`NO_PRODUCER_ID`].
     pub producer_id: i64,
     /// The producer's epoch, or [`NO_PRODUCER_EPOCH`].
     pub producer_epoch: i16,
     /// The first record's sequence, or [`NO_SEQUENCE`].
     pub base_sequence: i32,
-    /// How many records the header claims.
+    /// The number of records declared by the header.
     pub record_count: i32,
 }
 
 impl BatchHeader {
-    /// Reads the header at the start of `bytes`; the records need not be there.
+    /// Parses the header at the start of `bytes`. The records do not need to be present.
     ///
     /// # Errors
     /// `Empty`, `Truncated`, `LengthImpossible`, `OldMagic`, `UnknownMagic`, `UnknownCodec`.
@@ -215,8 +216,7 @@ impl BatchHeader {
             .and_then(BatchHeader::from_bytes)
     }
 
-    /// Length and magic have been checked.
-    /// Returns the codec of the batch that starts `bytes` without checking anything else, or `None` if the
+    /// Returns the codec of the batch at the start of `bytes` without checking anything else, or `None` if the
     /// attributes are missing or invalid.
     #[inline]
     pub fn peek_codec(bytes: &[u8]) -> Option<Codec> {
@@ -250,7 +250,7 @@ impl BatchHeader {
         })
     }
 
-    /// The header's bytes.
+    /// Encodes the header.
     pub fn encode(&self) -> [u8; HEADER_BYTES] {
         let mut bytes = [0; HEADER_BYTES];
         let mut rest = bytes.as_mut_slice();
@@ -271,23 +271,24 @@ impl BatchHeader {
         bytes
     }
 
-    /// Bytes of the whole batch, header included. At least [`HEADER_BYTES`].
+    /// Returns the size of the whole batch, including the header. At least [`HEADER_BYTES`].
     pub fn total_bytes(&self) -> usize {
         self.batch_length as usize + LENGTH_PREFIX_BYTES
     }
 
-    /// The last record's offset. Meaningful once the batch has been validated or appended.
+    /// Returns the last record's offset. Only meaningful once the batch has been validated or appended.
     pub fn last_offset(&self) -> i64 {
         self.base_offset
             .saturating_add(i64::from(self.last_offset_delta))
     }
 
-    /// The offset after the last record's.
+    /// Returns the offset after the last record.
     pub fn next_offset(&self) -> i64 {
         self.last_offset().saturating_add(1)
     }
 
-    /// The last record's sequence, which starts again at 0 after `i32::MAX`; [`NO_SEQUENCE`] without one.
+    /// Returns the last record's sequence number, wrapping to 0 after `i32::MAX`, or [`NO_SEQUENCE`] if the batch has
+    /// none.
     pub fn last_sequence(&self) -> i32 {
         if self.base_sequence < 0 {
             return NO_SEQUENCE;
@@ -295,18 +296,18 @@ impl BatchHeader {
         self.base_sequence.wrapping_add(self.last_offset_delta) & i32::MAX
     }
 
-    /// Whether the producer is idempotent.
+    /// Returns whether the batch comes from an idempotent producer.
     pub fn has_producer_id(&self) -> bool {
         self.producer_id > NO_PRODUCER_ID
     }
 
-    /// How the records are compressed.
+    /// Returns the compression codec.
     pub fn codec(&self) -> Codec {
         self.attributes.codec()
     }
 }
 
-/// Gives a batch its offset. Outside the checksum.
+/// Sets a batch's base offset in place. The checksum does not cover this field.
 ///
 /// # Panics
 /// If `batch` is shorter than a header.
@@ -314,7 +315,7 @@ pub fn set_base_offset(batch: &mut [u8], base_offset: i64) {
     patch(batch, 0, base_offset.to_be_bytes());
 }
 
-/// Gives a batch its leader epoch. Outside the checksum.
+/// Sets a batch's partition leader epoch in place. The checksum does not cover this field.
 ///
 /// # Panics
 /// If `batch` is shorter than a header.
@@ -322,8 +323,8 @@ pub fn set_leader_epoch(batch: &mut [u8], partition_leader_epoch: i32) {
     patch(batch, AT_LEADER_EPOCH, partition_leader_epoch.to_be_bytes());
 }
 
-/// Gives a batch another greatest timestamp and other attributes, and the checksum that follows from
-/// them, which it returns. `batch` is the whole batch and nothing more.
+/// Sets a batch's max timestamp and attributes in place, updates its checksum and returns the new checksum. `batch`
+/// must be exactly one batch.
 ///
 /// # Panics
 /// If `batch` is shorter than a header.
@@ -342,7 +343,7 @@ pub fn set_max_timestamp_and_attributes(
 fn patch<const N: usize>(batch: &mut [u8], at: usize, value: [u8; N]) {
     assert!(
         batch.len() >= HEADER_BYTES,
-        "a batch begins with its header"
+        "batch is shorter than a header"
     );
     batch
         .get_mut(at..at + N)
@@ -350,7 +351,7 @@ fn patch<const N: usize>(batch: &mut [u8], at: usize, value: [u8; N]) {
         .copy_from_slice(&value);
 }
 
-/// Takes field after field off a header.
+/// A cursor that reads header fields in order.
 struct Fields<'a>(&'a [u8]);
 
 impl Fields<'_> {
@@ -364,7 +365,7 @@ impl Fields<'_> {
     }
 }
 
-/// Puts field after field into a header.
+/// Writes one header field and advances `rest` past it.
 fn put<const N: usize>(rest: &mut &mut [u8], value: [u8; N]) {
     let (field, after) = std::mem::take(rest)
         .split_first_chunk_mut()
@@ -397,7 +398,7 @@ mod tests {
         assert_eq!(
             header.last_sequence(),
             0,
-            "sequences start again after the greatest"
+            "sequences should wrap to 0 after i32::MAX"
         );
         assert_eq!((header.last_offset(), header.next_offset()), (1, 2));
     }
@@ -416,7 +417,7 @@ mod tests {
         assert_eq!(
             header.next_offset(),
             i64::MAX,
-            "an offset beyond the last there can be"
+            "the next offset should saturate"
         );
     }
 
@@ -434,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "a batch begins with its header")]
+    #[should_panic(expected = "batch is shorter than a header")]
     fn patching_less_than_a_header_is_a_fault_of_ours() {
         set_base_offset(&mut [0; HEADER_BYTES - 1], 0);
     }

@@ -1,17 +1,17 @@
-//! A record's headers. Keys may repeat and keep their order.
+//! Record headers. Keys may repeat, and their order is preserved.
 
 use crate::varint::take_varint;
 
 /// One header of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header<'a> {
-    /// Its key: UTF-8 by convention, which nobody checks.
+    /// The key. UTF-8 by convention, but not validated.
     pub key: &'a [u8],
-    /// Its value, which may be null.
+    /// The value, which may be null.
     pub value: Option<&'a [u8]>,
 }
 
-/// Iterates over a record's headers, which were checked when the record was read.
+/// An iterator over a record's headers, which were validated when the record was parsed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Headers<'a> {
     rest: &'a [u8],
@@ -19,7 +19,7 @@ pub struct Headers<'a> {
 }
 
 impl<'a> Headers<'a> {
-    /// `bytes` holds exactly `count` headers, all checked.
+    /// Creates an iterator over `bytes`, which must contain exactly `count` validated headers.
     pub(crate) fn checked(bytes: &'a [u8], count: u32) -> Headers<'a> {
         Headers {
             rest: bytes,

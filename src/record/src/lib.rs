@@ -1,17 +1,15 @@
-//! The v2 record batch: what producers send, what segments hold and what fetches return, byte for byte.
+//! The Kafka v2 record batch format, used unchanged in produce requests, segments and fetch responses.
 //!
-//! Owns the batch's header, its CRC-32C, the five codecs, the walk over records, the checks a produced
-//! batch must pass and the rewriting that a topic's configuration asks for. It knows neither topics nor
-//! requests nor files, and it does no I/O.
+//! This crate covers the batch header, its CRC-32C, the five compression codecs, record iteration, validation of
+//! produced batches, and the rewriting that a topic's configuration requires. It does no I/O and has no knowledge of
+//! topics, requests or files.
 //!
-//! What holds everywhere here:
-//! - bytes are never trusted: every length is checked against what remains before it is used;
-//! - memory is bounded by [`Limits`] and by a small multiple of the batch, never by a length the batch
-//!   claims;
-//! - `base_offset` and `partition_leader_epoch` lie outside the CRC, everything from the attributes on
-//!   lies inside it.
+//! Invariants:
+//! - Input is untrusted: every length is checked against the remaining bytes before use.
+//! - Memory use is limited by [`Limits`] and a small multiple of the batch size, never by a declared length.
+//! - The CRC covers everything from the attributes on, but not `base_offset` or `partition_leader_epoch`.
 //!
-//! The format is that of KIP-98 (`DefaultRecordBatch` in Kafka).
+//! The format is defined by KIP-98 (`DefaultRecordBatch` in Kafka).
 #![deny(clippy::indexing_slicing)]
 #![cfg_attr(test, allow(clippy::indexing_slicing))]
 

@@ -1,5 +1,4 @@
-//! The end of a transaction in a partition: a batch of its own, with one control record that says whether it
-//! commits (KIP-98).
+//! Transaction markers (KIP-98): batches with one control record that commits or aborts a transaction in a partition.
 
 use bytes::Bytes;
 
@@ -9,21 +8,21 @@ use crate::header::BatchHeader;
 use crate::stream::RecordStream;
 use crate::workspace::Workspace;
 
-/// What a control record's key says after its version: the transaction is aborted, or committed.
+/// The control record types, stored in the record key after its version.
 const ABORT: i16 = 0;
 const COMMIT: i16 = 1;
 
-/// How a transaction ends, and by which coordinator.
+/// A commit or abort marker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EndMarker {
-    /// Whether its records count.
+    /// Whether the transaction commits; otherwise it aborts.
     pub commits: bool,
-    /// The epoch of the coordinator's partition: an older one is a zombie.
+    /// The transaction coordinator's epoch, used to fence zombie coordinators.
     pub coordinator_epoch: i32,
 }
 
 impl EndMarker {
-    /// The batch that ends the transaction of that producer. `timestamp` is in Unix ms.
+    /// Builds the control batch that ends the given producer's transaction. `timestamp` is in Unix ms.
     pub fn batch(self, producer_id: i64, producer_epoch: i16, timestamp: i64) -> Bytes {
         let kind = if self.commits { COMMIT } else { ABORT };
         let key = [[0; 2], kind.to_be_bytes()].concat();
@@ -41,8 +40,8 @@ impl EndMarker {
         batch.record(record).build()
     }
 
-    /// What `batch`, whose header is `header`, ends; `None` if it ends nothing: it is no control batch, one of
-    /// another kind, or one that compaction has emptied.
+    /// Parses the marker in `batch`, whose header is `header`. Returns `None` for a data batch, another type of control
+    /// batch, or a marker that compaction has emptied.
     pub fn of_batch(header: &BatchHeader, batch: &[u8]) -> Option<Self> {
         if !header.attributes.is_control() || header.record_count != 1 {
             return None;
@@ -81,7 +80,7 @@ mod tests {
             assert!(header.attributes.is_transactional() && header.attributes.is_control());
             assert_eq!((header.producer_id, header.producer_epoch), (5, 3));
             assert_eq!(EndMarker::of_batch(&header, &batch), Some(marker));
-            // As a real broker writes it.
+            // The expected bytes are the ones that Kafka writes.
             let record = &batch[crate::header::HEADER_BYTES..];
             let expected = [
                 0x20,

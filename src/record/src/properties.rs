@@ -1,4 +1,4 @@
-//! What holds for all batches, and for all bytes that are none.
+//! Property tests over arbitrary batches and arbitrary invalid input.
 
 use proptest::collection::vec;
 use proptest::option;
@@ -14,7 +14,7 @@ type Owned = (
 );
 
 fn bytes(len_max: usize) -> impl Strategy<Value = Vec<u8>> {
-    // Both what compresses and what does not.
+    // Generate both incompressible and compressible bytes.
     prop_oneof![
         vec(any::<u8>(), 0..len_max),
         (any::<u8>(), 0..len_max).prop_map(|(byte, len)| vec![byte; len])
@@ -92,7 +92,7 @@ fn rules() -> ValidationRules {
     }
 }
 
-/// A batch whose checksum is right again after its bytes have been changed.
+/// Recomputes the checksum of a modified batch.
 fn with_right_crc(batch: &mut [u8]) {
     if let Some(crc) = computed_crc(batch)
         && let Some(field) = batch.get_mut(17..21)
@@ -151,7 +151,7 @@ proptest! {
     ) {
         let mut batch = built(codec, &records);
         for (at, byte) in changes {
-            // Mostly behind the fields that would end the test at once.
+            // Skip the leading header fields, where a change would make parsing fail immediately.
             let at = 21 + at.index(batch.len() - 21);
             batch[at] = byte;
         }
@@ -166,12 +166,12 @@ proptest! {
         let mut workspace = Workspace::new();
         let valid = validate(&batch, &rules, 0, &mut workspace);
         let read = read(&batch, &limits, &mut workspace);
-        // Both walks agree on what is a record; checking knows more rules.
+        // A batch that passes validation must also be readable. Validation is the stricter of the two.
         if valid.is_ok() {
             let agrees = matches!(read, Ok(_) | Err(RecordError::RecordTooLarge { .. }));
             prop_assert!(agrees);
         }
-        // Snappy: a block's whole output; zstd: twice a window and the context.
+        // Snappy holds one block's output; zstd holds twice the window plus its context.
         prop_assert!(workspace.held_bytes() <= 16 << 20, "{}", workspace.held_bytes());
     }
 

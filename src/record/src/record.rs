@@ -1,8 +1,8 @@
-//! One record: its fields, and the walk over uncompressed records.
+//! Record parsing, and iteration over uncompressed records.
 //!
-//! The same parser reads a record out of a slice, lending its parts, and out of a stream, holding nothing
-//! of it. What it demands: every length lies within the record, the header count fits what remains, and
-//! the last byte of the record is its last header's.
+//! One parser handles both slices, from which it borrows the fields, and streams, of which it buffers nothing. It
+//! requires that every length lies within the record, that the header count fits in the remaining bytes, and that the
+//! record ends with its last header.
 
 use crate::error::RecordError;
 use crate::headers::Headers;
@@ -11,20 +11,20 @@ use crate::varint::{VARINT_BYTES_MAX, VARLONG_BYTES_MAX, take_varint, take_varlo
 /// A record, borrowed from its batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Record<'a> {
-    /// Its timestamp less the batch's base timestamp.
+    /// The record's timestamp minus the batch's base timestamp.
     pub timestamp_delta: i64,
-    /// Its offset less the batch's base offset.
+    /// The record's offset minus the batch's base offset.
     pub offset_delta: i32,
-    /// Its key, which may be null.
+    /// The key, which may be null.
     pub key: Option<&'a [u8]>,
-    /// Its value; null is a tombstone.
+    /// The value; null marks a tombstone.
     pub value: Option<&'a [u8]>,
-    /// Its headers in order, repeated keys kept.
+    /// The headers in order, including repeated keys.
     pub headers: Headers<'a>,
 }
 
 impl<'a> Record<'a> {
-    /// Reads the record that `body` is, the bytes after its length prefix. The error says what is wrong.
+    /// Parses a record from `body`, the bytes after its length prefix. The error describes the defect.
     pub(crate) fn parse(body: &'a [u8]) -> Result<Record<'a>, &'static str> {
         let mut input = body;
         let parts = parse(&mut input).map_err(|stop| match stop {
@@ -41,22 +41,22 @@ impl<'a> Record<'a> {
     }
 }
 
-/// Why the parser stopped.
+/// A record parsing failure: a malformed record or an error from the decompressor.
 #[derive(Debug)]
 pub(crate) enum Stop {
     Malformed(&'static str),
     Failed(RecordError),
 }
 
-/// The rest of one record's body, wherever it is.
+/// The unread part of one record's body, in a slice or a stream.
 pub(crate) trait Body {
-    /// What is left of bytes that were passed over: themselves, or nothing.
+    /// The result of reading a byte field: a slice, or `()` for a stream, which discards the bytes.
     type Bytes;
     fn left(&self) -> usize;
     fn byte(&mut self) -> Result<u8, Stop>;
-    /// Passes over `len` bytes, no more than are left.
+    /// Consumes `len` bytes, which must not exceed the remaining length.
     fn bytes(&mut self, len: usize) -> Result<Self::Bytes, Stop>;
-    /// All that is left, without passing over it.
+    /// Returns the remaining bytes without consuming them.
     fn rest(&self) -> Self::Bytes;
 
     fn varint(&mut self) -> Result<i32, Stop> {
@@ -70,7 +70,7 @@ pub(crate) trait Body {
     }
 }
 
-pub(crate) const BAD_VARINT: Stop = Stop::Malformed("a varint is too long or cut off");
+pub(crate) const BAD_VARINT: Stop = Stop::Malformed("overlong or truncated varint");
 
 /// Collects a varint's bytes, at most `N`.
 pub(crate) fn varint_bytes<const N: usize>(
@@ -120,9 +120,9 @@ impl<'a> Body for &'a [u8] {
     }
 }
 
-pub(crate) const SHORT: Stop = Stop::Malformed("a field goes beyond the record's end");
+pub(crate) const SHORT: Stop = Stop::Malformed("a field extends past the end of the record");
 
-/// What a record is made of, its bytes as the body lends them.
+/// The parsed fields of a record. `B` is the input's representation of byte fields.
 pub(crate) struct Parts<B> {
     pub(crate) timestamp_delta: i64,
     pub(crate) offset_delta: i32,
@@ -132,10 +132,10 @@ pub(crate) struct Parts<B> {
     pub(crate) headers: B,
 }
 
-/// Reads one record, to its last byte.
+/// Parses one record and consumes the whole body.
 #[inline]
 pub(crate) fn parse<B: Body>(body: &mut B) -> Result<Parts<B::Bytes>, Stop> {
-    // A record's own attributes have no meaning yet; Kafka does not look at them either.
+    // Record-level attributes are unused; Kafka ignores them too.
     body.byte()?;
     let timestamp_delta = body.varlong()?;
     let offset_delta = body.varint()?;
@@ -146,11 +146,11 @@ pub(crate) fn parse<B: Body>(body: &mut B) -> Result<Parts<B::Bytes>, Stop> {
         u32::try_from(count).map_err(|_| Stop::Malformed("negative header count"))?;
     // A header has at least two bytes: the lengths of its key and value.
     if header_count as usize > body.left() / 2 {
-        return Err(Stop::Malformed("more headers than the record has room for"));
+        return Err(Stop::Malformed("header count is too large for the record size"));
     }
     let headers = body.rest();
     for _ in 0..header_count {
-        nullable(body)?.ok_or(Stop::Malformed("a header without a key"))?;
+        nullable(body)?.ok_or(Stop::Malformed("null header key"))?;
         nullable(body)?;
     }
     if body.left() != 0 {
@@ -168,7 +168,7 @@ pub(crate) fn parse<B: Body>(body: &mut B) -> Result<Parts<B::Bytes>, Stop> {
     })
 }
 
-/// Passes over a length and as many bytes; -1 is null, and nothing else below 0 is allowed.
+/// Reads a length-prefixed byte field. A length of -1 means null; other negative lengths are invalid.
 #[inline]
 fn nullable<B: Body>(body: &mut B) -> Result<Option<B::Bytes>, Stop> {
     let len = body.varint()?;
@@ -176,14 +176,13 @@ fn nullable<B: Body>(body: &mut B) -> Result<Option<B::Bytes>, Stop> {
         Ok(len) if len <= body.left() => body.bytes(len).map(Some),
         Ok(_) => Err(SHORT),
         Err(_) if len == -1 => Ok(None),
-        Err(_) => Err(Stop::Malformed("a length below -1")),
+        Err(_) => Err(Stop::Malformed("field length is less than -1")),
     }
 }
 
-/// Iterates over uncompressed records. For a batch that may be compressed there is
-/// [`crate::RecordStream`].
+/// An iterator over uncompressed records. Use [`crate::RecordStream`] for batches that may be compressed.
 ///
-/// Ends after the last record, or after the first error.
+/// Iteration ends after the last record or the first error.
 #[derive(Debug, Clone)]
 pub struct RecordIter<'a> {
     rest: &'a [u8],
@@ -192,8 +191,8 @@ pub struct RecordIter<'a> {
 }
 
 impl<'a> RecordIter<'a> {
-    /// Over `payload`, an uncompressed batch's bytes after its header, which claims `record_count`
-    /// records; a claim below 0 counts as 0.
+    /// Creates an iterator over `payload`, the bytes after the header of an uncompressed batch that declares
+    /// `record_count` records. A negative count is treated as 0.
     pub fn new(payload: &'a [u8], record_count: i32) -> RecordIter<'a> {
         RecordIter {
             rest: payload,
@@ -203,12 +202,12 @@ impl<'a> RecordIter<'a> {
     }
 
     fn read(&mut self) -> Result<Record<'a>, &'static str> {
-        let len = take_varint(&mut self.rest).ok_or("its length is too long or cut off")?;
+        let len = take_varint(&mut self.rest).ok_or("overlong or truncated length prefix")?;
         let len = usize::try_from(len).map_err(|_| "negative length")?;
         let (body, rest) = self
             .rest
             .split_at_checked(len)
-            .ok_or("the batch ends inside it")?;
+            .ok_or("truncated record")?;
         self.rest = rest;
         Record::parse(body)
     }

@@ -1,9 +1,9 @@
-//! A batch of which a cleaner keeps some records: the others go, and what the protocol counts on stays.
+//! Removes records from a batch for log compaction, preserving the fields that the protocol depends on.
 //!
-//! Base offset, last offset delta, producer, base sequence and leader epoch stay as they were, and so do
-//! the records' offsets: a reader sees gaps, never another order. The greatest timestamp is that of the
-//! records left. Where a delete horizon is set (KIP-534) the base timestamp becomes it, attribute bit 6
-//! says so, and the timestamp deltas count from it; else the records keep their very bytes.
+//! The base offset, last offset delta, producer ID and epoch, base sequence, leader epoch and record offsets are
+//! unchanged, so consumers see gaps but no reordering. The max timestamp becomes that of the retained records. If a
+//! delete horizon is set (KIP-534), it replaces the base timestamp, attribute bit 6 is set, and timestamp deltas are
+//! recomputed relative to it. Otherwise retained records are copied byte for byte.
 
 use bytes::Bytes;
 
@@ -15,15 +15,15 @@ use crate::stream::RecordStream;
 use crate::varint::{put_varlong, take_varlong};
 use crate::workspace::Workspace;
 
-/// Packs the records that stay. Give it each record's fate in order with [`Retain::next`], and call
-/// [`Retain::pack`] after each until it has nothing left to do: so no call takes long but for one
-/// record's decompression.
+/// An incremental filter that recompresses the retained records of a batch. For each record in order, call
+/// [`Retain::next`], then call [`Retain::pack`] until it returns `false`. This keeps each call short, apart from
+/// decompressing one record.
 pub struct Retain<'a> {
     header: BatchHeader,
     records: RecordStream<'a>,
     out: Compressor<'a>,
     horizon: Option<i64>,
-    /// The record that is being packed, and how much of it was.
+    /// The record being compressed. The next field counts its bytes already passed to the compressor.
     staged: Vec<u8>,
     packed: usize,
     kept: i32,
@@ -37,11 +37,11 @@ impl std::fmt::Debug for Retain<'_> {
 }
 
 impl<'a> Retain<'a> {
-    /// Over `batch`, one whole batch whose header is `header`. What stays is put into `out` behind room
-    /// for a header. With `horizon` (Unix ms) the batch gets that delete horizon.
+    /// Creates a filter for `batch`, one whole batch whose header is `header`. Retained records are written to `out`
+    /// after space reserved for the header. `horizon` is the delete horizon to set, in Unix ms.
     ///
     /// # Errors
-    /// `Truncated` if the batch is not as long as its header says; `Decompress`.
+    /// `Truncated` if the batch is shorter than its declared length; `Decompress`.
     pub fn new(
         batch: &'a [u8],
         header: &BatchHeader,
@@ -71,18 +71,18 @@ impl<'a> Retain<'a> {
         })
     }
 
-    /// Takes the next record, which stays or goes. Returns its bytes, decompressed.
+    /// Reads the next record and retains it if `stays` is true. Returns its decompressed size.
     ///
     /// # Errors
-    /// Those of [`RecordStream::next`].
+    /// The errors of [`RecordStream::next`].
     ///
     /// # Panics
-    /// If the record before is not packed, or there is none left.
+    /// If the previous record is not fully compressed, or there are no more records.
     pub fn next(&mut self, stays: bool) -> Result<usize, RecordError> {
         assert_eq!(
             self.packed,
             self.staged.len(),
-            "records are packed in order"
+            "the previous record must be fully compressed first"
         );
         let header = &self.header;
         let body = self.records.next_body()?;
@@ -116,7 +116,7 @@ impl<'a> Retain<'a> {
         Ok(body.len())
     }
 
-    /// Packs at most `bytes` of the record at hand; whether some of it is left.
+    /// Compresses at most `bytes` bytes of the current record. Returns whether any of the record remains.
     pub fn pack(&mut self, bytes: usize) -> bool {
         let end = self.staged.len().min(self.packed.saturating_add(bytes));
         if let Some(part) = self
@@ -130,7 +130,7 @@ impl<'a> Retain<'a> {
         self.packed < self.staged.len()
     }
 
-    /// Ends the records. [`Retained::seal`] then puts the header before them.
+    /// Finishes compression. Call [`Retained::seal`] next to write the header.
     pub fn finish(self) -> Retained {
         let mut header = self.header;
         self.out.finish();
@@ -146,17 +146,17 @@ impl<'a> Retain<'a> {
     }
 }
 
-/// The records are packed; their header is not written yet.
+/// A filtered batch whose records are compressed but whose header is not yet written.
 #[derive(Debug)]
 pub struct Retained {
     header: BatchHeader,
 }
 
 impl Retained {
-    /// Writes the header into the room that was left for it in `out`, and returns it.
+    /// Writes the header into the space reserved for it in `out`, and returns it.
     ///
     /// # Panics
-    /// If `out` is not what [`Retain`] filled.
+    /// If `out` is not the buffer that [`Retain`] wrote.
     pub fn seal(self, out: &mut [u8]) -> BatchHeader {
         let mut header = self.header;
         finish(out, &mut header);
@@ -164,13 +164,13 @@ impl Retained {
     }
 }
 
-/// A record's length goes before it as any varint; small ones of both widths have the same bytes.
+/// Appends a record's length prefix. Small values have the same encoding as varint and as varlong.
 fn put_length(out: &mut Vec<u8>, len: usize) {
     put_varlong(out, i64::try_from(len).expect("a record fits its batch"));
 }
 
-/// The batch without any record, as Kafka keeps the last batch of a producer: offsets, sequence, epoch
-/// and greatest timestamp as they were.
+/// Returns a copy of the batch without records, as Kafka keeps for a producer's last batch. Offsets, sequence, epoch
+/// and max timestamp are unchanged.
 #[must_use]
 pub fn emptied(header: &BatchHeader) -> (Bytes, BatchHeader) {
     let mut header = *header;

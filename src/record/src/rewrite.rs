@@ -1,7 +1,7 @@
-//! What a topic's configuration changes in a batch: the broker's timestamp, another codec.
+//! Applies a topic's configuration to a batch: LogAppendTime timestamps and recompression.
 //!
-//! Records keep their bytes: neither depends on anything inside them. So packing anew streams them from
-//! one codec into the other, and under LogAppendTime the base timestamp stays the producer's, as in Kafka.
+//! Neither changes the bytes of the records. Recompression therefore streams from one codec into the other, and with
+//! LogAppendTime the base timestamp remains the producer's, as in Kafka.
 
 use bytes::Bytes;
 
@@ -13,23 +13,22 @@ use crate::stream::payload;
 use crate::validate::{Rewrite, Validated, ValidationRules};
 use crate::workspace::Workspace;
 
-/// A batch as it is to be appended, offset and leader epoch excepted.
+/// A batch that is ready to append, except for its base offset and leader epoch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rewritten {
-    /// The header in `batch`.
+    /// The parsed header of `batch`.
     pub header: BatchHeader,
-    /// The whole batch. The very bytes that came if nothing had to change.
+    /// The whole batch. Shares the input buffer if nothing had to change.
     pub batch: Bytes,
 }
 
-/// Does to `batch` what `validated.rewrite` asks for, with the rules it was validated by.
+/// Applies `validated.rewrite` to `batch`. `rules` must be the rules that it was validated with.
 ///
-/// Where something changes the batch is copied; its memory is at most `rules.batch_bytes_max` and one
-/// codec block.
+/// The batch is copied if it changes. The copy uses at most `rules.batch_bytes_max` plus one codec block of memory.
 ///
 /// # Errors
-/// `TooLarge` if the topic's codec makes the batch larger than `max.message.bytes`, as in Kafka; where
-/// the records have not been walked also `Decompress` and `DecompressedTooLarge`.
+/// `TooLarge` if the topic's codec makes the batch exceed `max.message.bytes`, as in Kafka. After header-only
+/// validation, also `Decompress` and `DecompressedTooLarge`.
 ///
 /// # Panics
 /// If `batch` is not the batch that was validated.
@@ -42,7 +41,7 @@ pub fn rewrite(
     assert_eq!(
         batch.len(),
         validated.header.total_bytes(),
-        "the batch that was validated"
+        "the batch must be the one that was validated"
     );
     let mut header = validated.header;
     header.max_timestamp = validated.max_timestamp;
@@ -68,7 +67,7 @@ pub fn rewrite(
     })
 }
 
-/// Room for a header and the records in the topic's codec.
+/// Returns a buffer with space for the header, followed by the records compressed with the topic's codec.
 fn recompress(
     batch: &[u8],
     header: &mut BatchHeader,
@@ -77,7 +76,7 @@ fn recompress(
 ) -> Result<Vec<u8>, RecordError> {
     let compression = rules
         .compression
-        .expect("only a topic with a codec of its own asks for this");
+        .expect("recompression requires a topic-level codec");
     let bytes_max = rules.batch_bytes_max;
     workspace.trim();
     let mut out = Vec::with_capacity(batch.len());
@@ -95,10 +94,10 @@ fn recompress(
         if chunk.is_empty() {
             break;
         }
-        // An uncompressed batch is one chunk as large as itself: the codec gets it in parts, so that
-        // the limit is seen in time.
+        // An uncompressed batch arrives as a single chunk. Compress it in parts so that exceeding the size limit is
+        // detected early.
         let part = chunk.len().min(PART_BYTES);
-        to.write(chunk.get(..part).expect("no longer than the chunk"));
+        to.write(chunk.get(..part).expect("the part is within the chunk"));
         from.consume(part);
         if to.out_len() > bytes_max {
             return Err(RecordError::TooLarge {
@@ -120,11 +119,11 @@ fn recompress(
 
 const PART_BYTES: usize = 256 << 10;
 
-/// Writes the header with the length and the checksum that follow from the bytes.
+/// Computes the batch's length and checksum and writes the header.
 pub(crate) fn finish(batch: &mut [u8], header: &mut BatchHeader) {
     header.batch_length = i32::try_from(batch.len() - LENGTH_PREFIX_BYTES)
         .map(i32::cast_unsigned)
-        .expect("batches are bounded far below the length field's reach");
+        .expect("batch size limits are far below i32::MAX");
     put_header(batch, header);
     header.crc = computed_crc(batch).expect("a batch is no shorter than its header");
     put_header(batch, header);

@@ -1,4 +1,4 @@
-//! Records out of a batch of any codec, one at a time.
+//! Streaming access to the records of a batch with any codec.
 
 use crate::codec::{Decompressor, Limits, Origin};
 use crate::error::RecordError;
@@ -7,10 +7,10 @@ use crate::record::{Body, Record, SHORT, Stop, parse, varint_bytes};
 use crate::varint::{VARINT_BYTES_MAX, take_varint};
 use crate::workspace::{Decoding, Workspace};
 
-/// Reads a batch's records one after another, decompressing as it goes.
+/// A reader that decompresses a batch incrementally and yields its records in order.
 ///
-/// A record that lies in one decompressed chunk is lent from there; another is put together in the
-/// workspace, as far as its bytes arrive and up to [`Limits::record_bytes_max`].
+/// A record within one decompressed chunk is borrowed from that chunk. A record that spans chunks is assembled in the
+/// workspace, which grows only as bytes arrive and up to [`Limits::record_bytes_max`].
 #[derive(Debug)]
 pub struct RecordStream<'a> {
     bytes: Decompressor<'a>,
@@ -21,10 +21,10 @@ pub struct RecordStream<'a> {
 }
 
 impl<'a> RecordStream<'a> {
-    /// Over `batch`, one whole batch whose header is `header`.
+    /// Creates a reader for `batch`, one whole batch whose header is `header`.
     ///
     /// # Errors
-    /// `Truncated` if the batch is not as long as its header says; `Decompress`.
+    /// `Truncated` if the batch is shorter than its declared length; `Decompress`.
     pub fn new(
         batch: &'a [u8],
         header: &BatchHeader,
@@ -40,7 +40,7 @@ impl<'a> RecordStream<'a> {
         RecordStream::over(batch, header, limits, decoding, scratch)
     }
 
-    /// With the parts of a workspace that it needs.
+    /// Like `new`, but borrows only the parts of a workspace that it needs.
     pub(crate) fn over(
         batch: &'a [u8],
         header: &BatchHeader,
@@ -58,7 +58,7 @@ impl<'a> RecordStream<'a> {
         })
     }
 
-    /// The next record; `None` after the last. After an error, nothing useful.
+    /// Returns the next record, or `None` after the last. The stream must not be used after an error.
     ///
     /// # Errors
     /// `MalformedRecord`, `BytesAfterRecords`, `RecordTooLarge`, `Decompress`, `DecompressedTooLarge`.
@@ -76,7 +76,7 @@ impl<'a> RecordStream<'a> {
             .map_err(|reason| RecordError::MalformedRecord { index, reason })
     }
 
-    /// The next record's bytes after its length.
+    /// Returns the next record's bytes without the length prefix.
     pub(crate) fn next_body(&mut self) -> Result<Option<&[u8]>, RecordError> {
         if self.index == self.record_count {
             return expect_end(&mut self.bytes, self.record_count).map(|()| None);
@@ -100,12 +100,12 @@ impl<'a> RecordStream<'a> {
                 if chunk.is_empty() {
                     return Err(RecordError::MalformedRecord {
                         index,
-                        reason: "the batch ends inside it",
+                        reason: "truncated record",
                     });
                 }
                 let part = chunk.len().min(len - self.scratch.len());
                 self.scratch
-                    .extend_from_slice(chunk.get(..part).expect("no longer than the chunk"));
+                    .extend_from_slice(chunk.get(..part).expect("the part is within the chunk"));
                 self.bytes.consume(part);
             }
             Ok(Some(&*self.scratch))
@@ -113,7 +113,7 @@ impl<'a> RecordStream<'a> {
     }
 }
 
-/// The batch's bytes after its header.
+/// Returns the batch's bytes after its header.
 pub(crate) fn payload<'a>(batch: &'a [u8], header: &BatchHeader) -> Result<&'a [u8], RecordError> {
     batch
         .get(HEADER_BYTES..header.total_bytes())
@@ -133,17 +133,17 @@ pub(crate) fn take_length(bytes: &mut Decompressor<'_>, index: u32) -> Result<us
         bytes.consume(taken);
         len
     } else if chunk.len() >= VARINT_BYTES_MAX {
-        return Err(malformed("its length is too long"));
+        return Err(malformed("overlong length prefix"));
     } else {
         let (prefix, taken) =
             varint_bytes::<VARINT_BYTES_MAX>(|| byte(bytes)).map_err(|stop| failed(stop, index))?;
         let mut prefix = prefix.get(..taken).unwrap_or_default();
-        take_varint(&mut prefix).ok_or_else(|| malformed("its length is too long"))?
+        take_varint(&mut prefix).ok_or_else(|| malformed("overlong length prefix"))?
     };
     usize::try_from(len).map_err(|_| malformed("negative length"))
 }
 
-/// Nothing may follow the last record.
+/// Checks that no bytes follow the last record.
 pub(crate) fn expect_end(
     bytes: &mut Decompressor<'_>,
     record_count: u32,
@@ -160,7 +160,7 @@ fn byte(bytes: &mut Decompressor<'_>) -> Result<u8, Stop> {
         .fill()
         .map_err(Stop::Failed)?
         .first()
-        .ok_or(Stop::Malformed("the batch ends inside it"))?;
+        .ok_or(Stop::Malformed("truncated record"))?;
     bytes.consume(1);
     Ok(byte)
 }
@@ -172,7 +172,7 @@ fn failed(stop: Stop, index: u32) -> RecordError {
     }
 }
 
-/// What checking a record needs to know of it.
+/// The fields of a record that validation needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RecordFacts {
     pub(crate) timestamp_delta: i64,
@@ -180,8 +180,8 @@ pub(crate) struct RecordFacts {
     pub(crate) has_key: bool,
 }
 
-/// Walks over the next record, holding none of it: of a record that lies across chunks, however large,
-/// only the current chunk is in memory.
+/// Parses the next record without buffering it. Only the current chunk is in memory, however many chunks the record
+/// spans.
 pub(crate) fn skim_record(
     bytes: &mut Decompressor<'_>,
     index: u32,
@@ -208,7 +208,7 @@ fn facts<B: Body>(body: &mut B) -> Result<RecordFacts, Stop> {
     })
 }
 
-/// A record's body that arrives chunk by chunk.
+/// A record body that is read from the decompressor chunk by chunk.
 struct Streamed<'s, 'a> {
     bytes: &'s mut Decompressor<'a>,
     left: usize,
@@ -232,7 +232,7 @@ impl Body for Streamed<'_, '_> {
         while len > 0 {
             let chunk = self.bytes.fill().map_err(Stop::Failed)?.len();
             if chunk == 0 {
-                return Err(Stop::Malformed("the batch ends inside it"));
+                return Err(Stop::Malformed("truncated record"));
             }
             let part = chunk.min(len);
             self.bytes.consume(part);

@@ -1,4 +1,4 @@
-//! Looking inside one batch for a timestamp, as ListOffsets does once an index has found the batch.
+//! Timestamp search within one batch, used by ListOffsets after an index has located the batch.
 
 use crate::codec::Limits;
 use crate::error::RecordError;
@@ -9,16 +9,17 @@ use crate::workspace::Workspace;
 /// A record's offset and timestamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TimestampedOffset {
-    /// Its offset.
+    /// The record's offset.
     pub offset: i64,
-    /// Its timestamp: the batch's under LogAppendTime.
+    /// The record's timestamp, or the batch's with LogAppendTime.
     pub timestamp: i64,
 }
 
-/// The first record of the batch at or after `offset_min` whose timestamp is `timestamp_min` or later.
+/// Returns the first record in the batch with an offset of at least `offset_min` and a timestamp of at least
+/// `timestamp_min`.
 ///
 /// # Errors
-/// Those of [`RecordStream`].
+/// The errors of [`RecordStream`].
 pub fn first_at_or_after(
     batch: &[u8],
     header: &BatchHeader,
@@ -39,10 +40,10 @@ pub fn first_at_or_after(
     Ok(None)
 }
 
-/// The first record of the batch that has its greatest timestamp; `None` if none has a timestamp.
+/// Returns the first record that has the batch's max timestamp, or `None` if no record has a timestamp.
 ///
 /// # Errors
-/// Those of [`RecordStream`].
+/// The errors of [`RecordStream`].
 pub fn max_timestamp(
     batch: &[u8],
     header: &BatchHeader,

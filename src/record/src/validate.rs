@@ -1,9 +1,9 @@
-//! What a produced batch must satisfy before it is appended, as Kafka's `LogValidator` has it.
+//! Validation of produced batches, following Kafka's `LogValidator`.
 //!
-//! Where we are stricter than Kafka, we refuse with INVALID_RECORD what no stock client sends and other
-//! readers would trip over: bytes after the one batch, unknown attribute bits, a delete horizon, offset
-//! deltas that do not count from 0, varints with lost bits, lengths below -1, a timestamp type of
-//! LogAppendTime, records packed in a way that some client cannot read ([`Origin::Producer`]).
+//! Validation is stricter than Kafka's for input that no standard client sends and that could break consumers. These
+//! are rejected with INVALID_RECORD: bytes after the batch, unknown attribute bits, a delete horizon, offset deltas
+//! that do not count up from 0, varints that overflow, lengths below -1, the LogAppendTime timestamp type, and
+//! compression variants that some client cannot read ([`Origin::Producer`]).
 
 use crate::codec::{Codec, Compression, Decompressor, Limits, Origin};
 use crate::crc::computed_crc;
@@ -12,21 +12,21 @@ use crate::header::{BatchHeader, NO_TIMESTAMP, TimestampType};
 use crate::stream::{expect_end, payload, skim_record};
 use crate::workspace::Workspace;
 
-/// How far the check goes: the topic's `record.validation`.
+/// The depth of validation, set by the topic's `record.validation`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Walk {
-    /// Every record, through the codec.
+    /// Decompress and validate every record.
     #[default]
     Records,
-    /// The header and the checksum only: `record.validation=header`. Keys are not required then, and of
-    /// the timestamps only the header's are looked at.
+    /// Validate only the header and the checksum (`record.validation=header`). Keys are not required, and only the
+    /// header's timestamps are checked.
     HeaderOnly,
 }
 
-/// What a topic and a request demand of a batch.
+/// The requirements that the topic configuration and the request version place on a batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ValidationRules {
-    /// How far to look.
+    /// Whether to validate every record or only the header.
     pub walk: Walk,
     /// `max.message.bytes`: the whole batch, header included.
     pub batch_bytes_max: usize,
@@ -36,18 +36,18 @@ pub struct ValidationRules {
     pub timestamp_before_max_ms: i64,
     /// `message.timestamp.after.max.ms`, not negative.
     pub timestamp_after_max_ms: i64,
-    /// `compression.type`; `None` is `producer`.
+    /// `compression.type`; `None` means `producer`.
     pub compression: Option<Compression>,
-    /// Every record needs a key: the topic is compacted.
+    /// Whether every record needs a key, as in compacted topics.
     pub key_required: bool,
-    /// Produce from version 7 on.
+    /// Whether zstd is allowed, which requires Produce v7 or later.
     pub zstd_allowed: bool,
-    /// What decompression may cost.
+    /// The resource limits for decompression.
     pub limits: Limits,
 }
 
 impl Default for ValidationRules {
-    /// Kafka's defaults for a topic.
+    /// Returns Kafka's topic defaults.
     fn default() -> ValidationRules {
         ValidationRules {
             walk: Walk::Records,
@@ -63,39 +63,39 @@ impl Default for ValidationRules {
     }
 }
 
-/// What [`crate::rewrite`] has to do before the batch may be appended.
+/// The change that [`crate::rewrite`] must make before the batch is appended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rewrite {
-    /// Nothing: the bytes are appended as they came.
+    /// No change: the batch is appended as received.
     None,
-    /// The greatest timestamp or the timestamp type changes, and the checksum.
+    /// Update the max timestamp or the timestamp type, and the checksum.
     Header,
-    /// The records are packed anew with the topic's codec.
+    /// Recompress the records with the topic's codec.
     Recompress,
 }
 
-/// A batch that may be appended.
+/// The result of successfully validating a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Validated {
-    /// Its header as it came. Whether a transactional batch is welcome is the broker's to judge.
+    /// The header as received. The broker still has to decide whether to accept a transactional batch.
     pub header: BatchHeader,
-    /// How many records it has: at least one.
+    /// The number of records; at least one.
     pub record_count: u32,
-    /// The greatest timestamp it will have when appended: under LogAppendTime, now.
+    /// The max timestamp that the batch will have when appended; the current time with LogAppendTime.
     pub max_timestamp: i64,
-    /// The offset delta of the first record that has it; `None` if no record has a timestamp, or it
-    /// was not looked for.
+    /// The offset delta of the first record with the max timestamp. `None` if no record has a timestamp or only the
+    /// header was validated.
     pub offset_delta_of_max_timestamp: Option<u32>,
-    /// What has to change first.
+    /// The change required before appending.
     pub rewrite: Rewrite,
 }
 
-/// Checks `bytes`, all that a produce request holds for one partition, at `now_ms` (Unix ms).
+/// Validates `bytes`, one partition's records from a produce request. `now_ms` is the current time in Unix ms.
 ///
-/// Time is bounded by the bytes and [`Limits::decompressed_bytes_max`], memory by the workspace's.
+/// CPU time is limited by the input size and [`Limits::decompressed_bytes_max`], and memory by the workspace.
 ///
 /// # Errors
-/// The first rule broken by the batch, or `Records` with all records that break one.
+/// The first batch-level violation, or `Records` with all record-level violations.
 pub fn validate(
     bytes: &[u8],
     rules: &ValidationRules,
@@ -132,8 +132,8 @@ pub fn validate(
     })
 }
 
-/// The outside: one whole batch of this magic, not too large, its bytes as sent. In Kafka's order, so
-/// that a batch with several faults earns the same error.
+/// Checks that `bytes` is exactly one v2 batch within the size limit and with a valid checksum. The checks run in
+/// Kafka's order, so that a batch with several defects gets the same error.
 fn check_frame(bytes: &[u8], rules: &ValidationRules) -> Result<BatchHeader, RecordError> {
     let header = BatchHeader::parse(bytes)?;
     let need = header.total_bytes();
@@ -170,7 +170,7 @@ fn check_frame(bytes: &[u8], rules: &ValidationRules) -> Result<BatchHeader, Rec
     Ok(header)
 }
 
-/// The header's fields among themselves. Returns the record count.
+/// Checks that the header fields are consistent. Returns the record count.
 fn check_header(header: &BatchHeader) -> Result<u32, RecordError> {
     let attributes = header.attributes;
     if attributes.has_unknown_bits() || attributes.has_delete_horizon() {
@@ -198,7 +198,7 @@ fn check_header(header: &BatchHeader) -> Result<u32, RecordError> {
     u32::try_from(header.record_count).map_err(|_| mismatch)
 }
 
-/// Which timestamps a topic accepts at one instant.
+/// The timestamps that a topic accepts at a given time.
 struct TimestampRange {
     topic_type: TimestampType,
     earliest: i64,
@@ -214,7 +214,8 @@ impl TimestampRange {
         }
     }
 
-    /// Kafka looks at timestamps only where it keeps them, and never at "none".
+    /// Returns the timestamp's error, if any. Like Kafka, checks the range only for CreateTime topics and skips
+    /// `NO_TIMESTAMP`.
     #[inline]
     fn problem(&self, batch_type: TimestampType, timestamp: i64) -> Option<ProblemKind> {
         if batch_type == TimestampType::LogAppendTime {
@@ -230,10 +231,10 @@ impl TimestampRange {
     }
 }
 
-/// The greatest timestamp and the first record that has it.
+/// The largest timestamp and the index of the first record that has it.
 type MaxTimestamp = (i64, Option<u32>);
 
-/// Every record.
+/// Validates every record and returns the max timestamp.
 fn walk(
     batch: &[u8],
     header: &BatchHeader,
@@ -265,7 +266,7 @@ fn walk(
             .checked_add(record.timestamp_delta)
             .ok_or(RecordError::MalformedRecord {
                 index,
-                reason: "its timestamp overflows",
+                reason: "timestamp overflow",
             })?;
         let problem = if rules.key_required && !record.has_key {
             Some(ProblemKind::KeyMissing)
@@ -290,7 +291,7 @@ fn walk(
     }
 }
 
-/// The header's word for it: the first record's timestamp and the greatest must be acceptable.
+/// Validates the header's base and max timestamps, trusting them instead of reading the records.
 fn look(header: &BatchHeader, timestamps: &TimestampRange) -> Result<MaxTimestamp, RecordError> {
     let batch_type = header.attributes.timestamp_type();
     let mut problems = RecordProblems::default();

@@ -1,17 +1,17 @@
-//! Kafka's variable-length integers: 7 bits a byte, least first, zigzag for signed ones.
+//! Kafka's variable-length integers: 7 bits per byte, least significant first, with zigzag encoding for signed values.
 //!
-//! Padded encodings (`80 00` for 0) are accepted as Kafka accepts them; bits beyond the type's width are
-//! not, though Kafka drops them: what one reader drops another may not.
+//! Padded encodings (`80 00` for 0) are accepted, as in Kafka. Bits beyond the type's width are rejected although Kafka
+//! drops them, because other readers may not.
 
-/// Most bytes of a 32-bit varint.
+/// The maximum size of a 32-bit varint.
 pub(crate) const VARINT_BYTES_MAX: usize = 5;
-/// Most bytes of a 64-bit varint.
+/// The maximum size of a 64-bit varint.
 pub(crate) const VARLONG_BYTES_MAX: usize = 10;
 
-/// Takes a signed 32-bit varint off the front. `None`: `input` ends in it, or it is too large.
+/// Consumes a signed 32-bit varint from the start of `input`. Returns `None` if it is truncated or overflows.
 #[inline]
 pub(crate) fn take_varint(input: &mut &[u8]) -> Option<i32> {
-    // Lengths and deltas are nearly always this short.
+    // Fast path: lengths and deltas almost always take one or two bytes.
     if let Some((&byte, rest)) = input.split_first()
         && byte < 0x80
     {
@@ -26,7 +26,7 @@ pub(crate) fn take_varint(input: &mut &[u8]) -> Option<i32> {
     u32::try_from(raw).ok().map(unzigzag32)
 }
 
-/// Takes a signed 64-bit varint off the front. `None`: `input` ends in it, or it is too large.
+/// Consumes a signed 64-bit varint from the start of `input`. Returns `None` if it is truncated or overflows.
 #[inline]
 pub(crate) fn take_varlong(input: &mut &[u8]) -> Option<i64> {
     if let Some((&byte, rest)) = input.split_first()
@@ -43,7 +43,7 @@ fn take_raw(input: &mut &[u8], bytes_max: usize) -> Option<u64> {
     for (index, &byte) in input.iter().take(bytes_max).enumerate() {
         let bits = u64::from(byte & 0x7f);
         let shift = 7 * index as u32;
-        // The tenth byte has room for one bit.
+        // Only one bit of the tenth byte fits in 64 bits.
         if shift == 63 && bits > 1 {
             return None;
         }
@@ -64,7 +64,7 @@ fn unzigzag64(raw: u64) -> i64 {
     (raw >> 1) as i64 ^ -((raw & 1) as i64)
 }
 
-/// Appends a signed varint; 32-bit ones have the same bytes as their 64-bit equals.
+/// Appends a signed varint. A 32-bit value has the same encoding as the equal 64-bit value.
 pub(crate) fn put_varlong(out: &mut Vec<u8>, value: i64) {
     let mut raw = ((value << 1) ^ (value >> 63)) as u64;
     while raw >= 0x80 {
@@ -74,7 +74,7 @@ pub(crate) fn put_varlong(out: &mut Vec<u8>, value: i64) {
     out.push(raw as u8);
 }
 
-/// How many bytes [`put_varlong`] appends.
+/// Returns the number of bytes that [`put_varlong`] appends for `value`.
 pub(crate) fn varlong_bytes(value: i64) -> usize {
     let raw = ((value << 1) ^ (value >> 63)) as u64;
     (64 - (raw | 1).leading_zeros() as usize).div_ceil(7)

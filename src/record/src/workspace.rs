@@ -1,30 +1,30 @@
-//! The memory that checking, reading and rewriting batches needs, kept from batch to batch.
+//! Scratch memory that is reused across batches for validation, reading and rewriting.
 
 use zstd::zstd_safe::{CCtx, DCtx};
 
-/// Buffers and codec contexts. One a shard is enough: every user has finished with it when it returns.
+/// Reusable buffers and codec contexts. One per shard is enough, because each user is done with it on return.
 ///
-/// Empty until a compressed batch comes. What one batch made it grow to is kept up to about 4 MiB a
-/// buffer, and given back beyond that when the next batch starts.
+/// Nothing is allocated until the first compressed batch. Buffers of up to about 4 MiB are kept for reuse; larger ones
+/// are freed when the next batch starts.
 #[derive(Default)]
 pub struct Workspace {
     pub(crate) decoding: Decoding,
     pub(crate) encoding: Encoding,
-    /// A record that lies across two decompressed chunks, put together.
+    /// The buffer for assembling a record that spans decompressed chunks.
     pub(crate) record: Vec<u8>,
 }
 
-/// What the decompressors use.
+/// Scratch memory for decompression.
 #[derive(Default)]
 pub(crate) struct Decoding {
     /// The current decompressed chunk.
     pub(crate) chunk: Vec<u8>,
-    /// The last 64 KiB before it, for lz4's linked blocks.
+    /// The 64 KiB of output before the current chunk, for linked lz4 blocks.
     pub(crate) history: Vec<u8>,
     pub(crate) zstd: Option<DCtx<'static>>,
 }
 
-/// What the compressors use.
+/// Scratch memory for compression.
 #[derive(Default)]
 pub(crate) struct Encoding {
     /// Input that does not fill a block yet.
@@ -32,18 +32,18 @@ pub(crate) struct Encoding {
     pub(crate) zstd: Option<CCtx<'static>>,
 }
 
-/// Beyond this, a buffer's or a context's memory is not kept for the next batch. An lz4 block of the
-/// largest size fits, and so does a zstd window of 8 MiB with what surrounds it, twice over.
+/// The largest buffer and codec context kept for the next batch. The buffer limit fits the largest lz4 block, and the
+/// context limit is twice an 8 MiB zstd window, to leave space for its overhead.
 const KEPT_BUFFER_BYTES_MAX: usize = 4 << 20;
 const KEPT_CONTEXT_BYTES_MAX: usize = 16 << 20;
 
 impl Workspace {
-    /// An empty one; it allocates nothing.
+    /// Creates an empty workspace without allocating.
     pub fn new() -> Workspace {
         Workspace::default()
     }
 
-    /// Gives back what an unusual batch made it grow to.
+    /// Frees buffers and contexts that have grown beyond the size kept for reuse.
     pub(crate) fn trim(&mut self) {
         for buffer in [
             &mut self.decoding.chunk,
@@ -73,7 +73,7 @@ impl Workspace {
         }
     }
 
-    /// Bytes held between batches, for the shard's memory account.
+    /// Returns the bytes held between batches, for the shard's memory accounting.
     pub fn held_bytes(&self) -> usize {
         self.decoding.chunk.capacity()
             + self.decoding.history.capacity()

@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""Writes the compressed parts of codec-variants.txt: one record `k`=`v`, packed in every way that a codec's
-format knows, and wrongly. Needs xxhash.
+"""Writes the compressed parts of codec-variants.txt: one record `k`=`v`, compressed in every valid and many
+invalid variants of each codec. Needs xxhash.
 
   codec-variants.py                 prints `codec | variant | bytes`
 """

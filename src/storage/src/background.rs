@@ -1,5 +1,4 @@
-//! What a shard does for its logs now and then: retention, the disk's reserve, removing
-//! directories.
+//! Periodic per-shard maintenance: retention, free disk space monitoring and directory removal.
 
 use std::path::PathBuf;
 use std::pin::pin;
@@ -13,13 +12,13 @@ use crate::log::Log;
 use crate::segment::writer::shorten;
 use crate::storage::{Shared, free_bytes};
 
-/// How often the free space is looked at, and besides when half of what was left has been used.
+/// Interval between free space checks. A check also runs when half of the shard's disk budget is used.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A disk that was full takes appends again from this room on.
+/// Minimum disk budget at which appends resume after the disk was full.
 const LEAST_ROOM_BYTES: u64 = 64 << 10;
 
-/// Sleeps, or returns `false` at once when the shard stops.
+/// Sleeps for `duration`. Returns `false` immediately if the shard shuts down.
 pub(crate) async fn pause(shared: &Shared, duration: Duration) -> bool {
     if shared.stopping.get() {
         return false;
@@ -28,7 +27,7 @@ pub(crate) async fn pause(shared: &Shared, duration: Duration) -> bool {
     !shared.stopping.get()
 }
 
-/// Applies `retention.ms` and `retention.bytes`, whole segments at a time.
+/// Enforces `retention.ms` and `retention.bytes` by deleting whole segments.
 pub(crate) async fn retain(shared: Rc<Shared>) {
     let interval = Duration::from_millis(shared.config.retention_interval_ms.max(1));
     while pause(&shared, interval).await {
@@ -37,11 +36,11 @@ pub(crate) async fn retain(shared: Rc<Shared>) {
             let now_ms = wall_clock_ms();
             if let Some(newest_ms) = log.kept_by_future(now_ms) {
                 let partition = log.topic_partition();
-                tracing::warn!(%partition, newest_ms, "a record from the future keeps a segment from retention.ms");
+                tracing::warn!(%partition, newest_ms, "a record timestamp in the future prevents retention.ms from deleting a segment");
             }
             let from = log.retained_from(now_ms);
             if from > log.log_start() {
-                // A log that is out of service keeps what it has.
+                // Ignore the error: an offline log keeps its data.
                 drop(log.advance_log_start(from));
                 yield_now().await;
             }
@@ -49,13 +48,14 @@ pub(crate) async fn retain(shared: Rc<Shared>) {
     }
 }
 
-/// Refuses appends before the disk is full, and takes them again when there is room.
+/// Monitors free disk space, rejecting appends before the disk is full and accepting them again once space is
+/// available.
 pub(crate) async fn watch_disk(shared: Rc<Shared>) {
     let mut was_full = false;
     loop {
         if let Some(free) = free_bytes(&shared.config).await {
             let reserve = shared.config.disk_reserve_bytes;
-            // Without room for another WAL file, appends would wait for one and not be refused.
+            // Without space for another WAL file, appends would block waiting for one instead of being rejected.
             let short = free < reserve + shared.wal.file_bytes();
             let outstanding = shared.logs.borrow().values().map(Log::outstanding).sum();
             shared
@@ -64,7 +64,10 @@ pub(crate) async fn watch_disk(shared: Rc<Shared>) {
             let stays = shared.is_full() && shared.disk_room.left() < LEAST_ROOM_BYTES;
             let full = free < reserve || (short && shared.wal.is_starved()) || stays;
             if full != was_full {
-                tracing::warn!(full, free, reserve, "free space against the disk's reserve");
+                match full {
+                    true => tracing::warn!(free, reserve, "free disk space is too low for --disk-reserve; rejecting produce requests"),
+                    false => tracing::info!(free, reserve, "free disk space recovered; accepting produce requests"),
+                }
             }
             was_full = full;
             shared.set_full(full);
@@ -78,7 +81,7 @@ pub(crate) async fn watch_disk(shared: Rc<Shared>) {
     }
 }
 
-/// Removes directories, large files in them step by step.
+/// Removes directories recursively, truncating large files incrementally first.
 pub(crate) async fn remove_directories(paths: Vec<PathBuf>) {
     for path in paths {
         let mut pending = vec![path.clone()];
@@ -94,12 +97,12 @@ pub(crate) async fn remove_directories(paths: Vec<PathBuf>) {
         }
         match dir::remove_dir_all(&path).await {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                tracing::warn!(%error, path = %path.display(), "cannot remove");
+                tracing::warn!(%error, path = %path.display(), "failed to remove directory");
             }
             _ => {}
         }
-        // The topic's directory goes with its last partition. Others may still be written, by
-        // shards that do not know of the deletion yet: it goes only while it is empty.
+        // Remove the topic's directory with its last partition, but only if it is empty: shards that have not seen the
+        // deletion yet may still be writing other partitions.
         if let Some(parent) = path.parent() {
             let is_topic = parent
                 .file_name()

@@ -1,65 +1,66 @@
-//! What an operator may choose about storage, and what a topic may choose about its logs.
+//! Broker-level storage configuration and per-topic log configuration.
 //!
-//! Every limit names its unit. What happens at each limit stands beside the code that meets it.
+//! Each limit has its unit in its name. The behaviour at a limit is documented beside the code that enforces it.
 
 use std::path::{Path, PathBuf};
 
 use tailwater_shards::BLOCK_BYTES;
 
-/// 4 KiB: every direct write and read is aligned to it, and it is the least a commit can be.
+/// Block size, 4 KiB: the alignment of all direct I/O and the minimum size of a WAL batch.
 pub(crate) const BLOCK: u64 = 4096;
 
-/// How many files of the usual size a WAL's ring has at least, besides the first.
+/// Minimum number of regular-size files that must fit in a shard's WAL, in addition to the first file.
 pub(crate) const WAL_FILES_MIN: u64 = 7;
 
-/// What holds for the whole data directory.
+/// Configuration of a data directory.
 #[derive(Debug, Clone)]
 pub struct StorageConfig {
-    /// Where the root file, the checkpoints and the segments live.
+    /// Directory that holds the root file, the checkpoints and the segments.
     pub data_dir: PathBuf,
-    /// A directory of its own for the WAL (often a device of its own); `None`: `<data_dir>/wal`.
+    /// Separate WAL directory, often on a dedicated device. `None` means `<data_dir>/wal`.
     pub wal_dir: Option<PathBuf>,
-    /// Where the shards' staging rings lie, from the data directory: what waits only to outlive the
-    /// process then waits for no write. `None`: there are none.
+    /// Directory of the per-shard staging rings, relative to the data directory unless absolute. With staging rings,
+    /// appends that only need to survive a process crash do not wait for a disk write. `None` disables staging.
     pub staging_dir: Option<PathBuf>,
-    /// The size of a shard's staging ring, a part of `memory_bytes`. What is not written yet and
-    /// does not fit waits for its write.
+    /// Size of a shard's staging ring, counted against `memory_bytes`. An unwritten WAL batch that does not fit waits
+    /// for its disk write.
     pub staging_bytes: usize,
-    /// The most that one shard's WAL files may take together. At three quarters of it write-behind
-    /// hurries; when it is full, appends wait.
+    /// Maximum total size of one shard's WAL files. At 75% usage segment flushes run without pacing; at 100% appends
+    /// wait.
     pub wal_bytes: u64,
-    /// The size of the first WAL file of a start, an eighth of it zero-filled before anything is served.
+    /// Size of the first WAL file after startup. An eighth of it is zero-filled before requests are served.
     pub wal_first_file_bytes: u64,
-    /// The size of every other WAL file, zero-filled in the background.
+    /// Size of all later WAL files, which are zero-filled in the background.
     pub wal_file_bytes: u64,
-    /// A commit is closed when it holds this much. A single larger batch makes a commit of its own.
+    /// Maximum size of a WAL batch. A larger record batch gets a WAL batch of its own.
     pub commit_bytes_max: usize,
-    /// How many commits may be on their way to the disk at once.
+    /// Maximum number of concurrent WAL writes.
     pub commits_in_flight_max: usize,
-    /// Appended bytes that no commit has taken yet; above it [`crate::Storage::room`] waits.
+    /// Limit on appended bytes that are not yet in a WAL batch. At the limit, [`crate::Storage::room`] waits.
     pub pending_bytes_max: usize,
-    /// Below this much free space, appends are refused with [`crate::StorageError::DiskFull`].
+    /// Free disk space below which appends are rejected with [`crate::StorageError::DiskFull`].
     pub disk_reserve_bytes: u64,
-    /// Memory of one shard for the tail cache and the read cache together.
+    /// Per-shard memory budget for the tail cache, the read cache and the staging ring.
     pub memory_bytes: usize,
-    /// A partition with this much outstanding is written to its segment in the background.
+    /// Unflushed bytes at which a partition's data is flushed from the WAL to its segment in the background.
     pub write_behind_bytes: u64,
-    /// To free a WAL file: partitions with at least this much are written, smaller ones carried.
+    /// When a WAL file is freed, partitions with fewer unflushed bytes than this are relocated to the head of the WAL.
+    /// The others are flushed to their segments.
     pub carry_below_bytes: u64,
-    /// How often retention looks at the logs.
+    /// Interval between retention checks.
     pub retention_interval_ms: u64,
-    /// How often logs are looked at for cleaning.
+    /// Interval between checks for logs that need compaction.
     pub cleaner_interval_ms: u64,
-    /// How long an idle flusher waits before it covers its last commit with an empty one.
+    /// Idle time after which the flusher writes an empty WAL batch, which records that the previous batch is durable.
     pub idle_cover_ms: u64,
-    /// How often it is said beside a busy WAL how far it is durable and where its logs end.
+    /// Interval at which a busy WAL updates its end marker file with the durable LSN and the logs' end offsets.
     pub witness_interval_ms: u64,
-    /// How long recovery waits for another process's locks before it gives up.
+    /// Maximum time to wait for another process's file locks before failing.
     pub lock_wait_ms: u64,
 }
 
 impl StorageConfig {
-    /// The defaults for a data directory.
+    /// Returns the default configuration for a data directory.
     #[must_use]
     pub fn new(data_dir: impl Into<PathBuf>) -> Self {
         Self {
@@ -85,46 +86,46 @@ impl StorageConfig {
         }
     }
 
-    /// The directory of the WAL files.
+    /// Returns the directory of the WAL files.
     #[must_use]
     pub fn wal_path(&self) -> PathBuf {
         wal_path(&self.data_dir, self.wal_dir.as_deref())
     }
 
-    /// The largest batch that can be appended: it shares one WAL file with the headers round it.
-    /// Append answers a larger one with [`crate::StorageError::BatchTooLarge`].
+    /// Returns the size of the largest record batch that can be appended: it must fit in one WAL file together with its
+    /// headers. A larger batch is rejected with [`crate::StorageError::BatchTooLarge`].
     #[must_use]
     pub fn batch_bytes_max(&self) -> usize {
         usize::try_from(self.wal_ring_file_bytes() - 4 * BLOCK).unwrap_or(usize::MAX)
     }
 
-    /// The size of the first WAL file of a start.
+    /// Returns the size of the first WAL file after startup.
     pub(crate) fn wal_first_bytes(&self) -> u64 {
         self.wal_first_file_bytes.max(2 * BLOCK)
     }
 
-    /// The size of every other WAL file: as many as a ring needs fit beside the first.
+    /// Returns the size of all later WAL files, reduced so that [`WAL_FILES_MIN`] of them fit beside the first.
     pub(crate) fn wal_ring_file_bytes(&self) -> u64 {
         let rest = self.wal_bytes.saturating_sub(self.wal_first_bytes());
         (self.wal_file_bytes.min(rest / WAL_FILES_MIN) / BLOCK * BLOCK).max(8 * BLOCK)
     }
 
-    /// The read cache's share of the shard's memory.
+    /// Returns the read cache's memory budget.
     pub(crate) fn read_cache_bytes(&self) -> usize {
         self.memory_bytes / 4
     }
 
-    /// What compaction may have of the read cache's share while it cleans a log.
+    /// Returns the memory that compaction may borrow from the read cache.
     pub(crate) fn cleaner_bytes(&self) -> usize {
         self.read_cache_bytes() / 2
     }
 
-    /// The tail cache's share of the shard's memory: what the others leave.
+    /// Returns the tail cache's memory budget: the remainder after the read cache and the staging ring.
     pub(crate) fn tail_cache_bytes(&self) -> usize {
         self.memory_bytes - self.read_cache_bytes() - self.staging_ring_bytes()
     }
 
-    /// The size of the staging ring: an eighth of the shard's memory at most; 0: there is none.
+    /// Returns the size of the staging ring: at most an eighth of the shard's memory, or 0 if staging is disabled.
     pub(crate) fn staging_ring_bytes(&self) -> usize {
         let wanted = self.staging_dir.as_ref().map_or(0, |_| self.staging_bytes);
         wanted.min(self.memory_bytes / 8) / BLOCK_BYTES * BLOCK_BYTES
@@ -135,38 +136,38 @@ pub(crate) fn wal_path(data_dir: &Path, wal_dir: Option<&Path>) -> PathBuf {
     wal_dir.map_or_else(|| data_dir.join("wal"), Path::to_path_buf)
 }
 
-/// What holds for one log: its topic's configuration, in Kafka's names and units.
+/// Configuration of one log: its topic's settings, in Kafka's units.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogConfig {
-    /// `segment.bytes`: a segment is closed before it would grow larger.
+    /// `segment.bytes`: the active segment is rolled before it would exceed this size.
     pub segment_bytes: u64,
-    /// `segment.ms`: a segment is closed when it is older, at the next append.
+    /// `segment.ms`: the next append rolls the active segment once it is this old.
     pub segment_ms: i64,
-    /// `cleanup.policy` has `delete`: retention acts.
+    /// Whether `cleanup.policy` includes `delete`, which enables retention.
     pub delete: bool,
-    /// `cleanup.policy` has `compact`.
+    /// Compaction settings, if `cleanup.policy` includes `compact`.
     pub compact: Option<Compaction>,
-    /// `retention.ms` by the segment's largest timestamp; negative: for ever.
+    /// `retention.ms`, measured from a segment's largest timestamp. Negative means unlimited.
     pub retention_ms: i64,
-    /// `retention.bytes` of the log; negative: no limit.
+    /// `retention.bytes` for this log. Negative means unlimited.
     pub retention_bytes: i64,
-    /// `flush.ms`: how long write-cached bytes may stay unsynced.
+    /// `flush.ms`: maximum time that write-cached data may remain without an fsync.
     pub flush_ms: u64,
-    /// `flush.bytes`: how many write-cached bytes may stay unsynced.
+    /// `flush.bytes`: maximum amount of write-cached data that may remain without an fsync.
     pub flush_bytes: u64,
 }
 
-/// How a compacted topic's logs are cleaned.
+/// Compaction settings of a topic.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Compaction {
-    /// `min.cleanable.dirty.ratio` in millionths: how much of what could be cleaned has to be dirty.
+    /// `min.cleanable.dirty.ratio` in millionths: the dirty fraction of the cleanable data that triggers compaction.
     pub dirty_ratio_min: u32,
-    /// `delete.retention.ms`: how long a tombstone stays after the cleaning that first saw it.
+    /// `delete.retention.ms`: how long a tombstone is retained after the first compaction that sees it.
     pub delete_retention_ms: i64,
-    /// `min.compaction.lag.ms`: younger segments are left alone.
+    /// `min.compaction.lag.ms`: segments younger than this are not compacted.
     pub lag_min_ms: i64,
-    /// `max.compaction.lag.ms`: a log with an older dirty segment is cleaned whatever its ratio, and
-    /// a segment is closed when it is older, at the next append.
+    /// `max.compaction.lag.ms`: a log with an older dirty segment is compacted regardless of its dirty ratio, and the
+    /// next append rolls an older active segment.
     pub lag_max_ms: i64,
 }
 

@@ -1,15 +1,15 @@
-//! Queues whose growth costs neither idle memory nor a pause.
+//! Queues that use little memory when small and grow without latency spikes.
 //!
-//! A `VecDeque` begins with room for four items, which ten thousand idle logs waste. It grows by copying, which
-//! holds a shard when a thousand logs double in one commit.
+//! A `VecDeque` initially allocates four items, which is wasteful with ten thousand idle logs. It also grows by
+//! copying, which stalls a shard when a thousand logs double their queues in one WAL batch.
 
 use std::collections::VecDeque;
 use std::ops::{Index, IndexMut, Range};
 
-/// Items in a full page.
+/// Number of items in a full page.
 const PAGE_ITEMS: usize = 32;
 
-/// Appends to a queue that mostly has one item: it grows from one, not from four.
+/// Appends to a queue that usually holds one item, starting with a capacity of one instead of four.
 pub(crate) fn push_sparingly<T>(queue: &mut VecDeque<T>, item: T) {
     if queue.len() == queue.capacity() {
         queue.reserve_exact(queue.len().max(1));
@@ -17,9 +17,9 @@ pub(crate) fn push_sparingly<T>(queue: &mut VecDeque<T>, item: T) {
     queue.push_back(item);
 }
 
-/// A queue in pages, with access by index. It takes memory and gives it back a page at a time.
+/// An indexable queue that allocates and frees memory one page at a time.
 ///
-/// Invariants: no page is empty; every page but the first and the last is full.
+/// Invariants: no page is empty, and every page except the first and the last is full.
 #[derive(Debug)]
 pub(crate) struct PagedDeque<T> {
     pages: VecDeque<VecDeque<T>>,
@@ -53,7 +53,7 @@ impl<T> PagedDeque<T> {
         self.pages.get(page)?.get(within)
     }
 
-    /// The items at these indexes, which must all have one.
+    /// Iterates over the items in `range`, which must be in bounds.
     pub(crate) fn range(
         &self,
         range: Range<usize>,
@@ -65,7 +65,7 @@ impl<T> PagedDeque<T> {
         self.pages.iter().flatten()
     }
 
-    /// The index of the first item that is not `before`. All that are must come first.
+    /// Returns the index of the first item for which `before` is false. The queue must be partitioned by `before`.
     pub(crate) fn partition_point(&self, before: impl Fn(&T) -> bool) -> usize {
         let is_wholly_before = |page: &VecDeque<T>| page.back().is_some_and(&before);
         let whole = self.pages.partition_point(is_wholly_before);
@@ -102,16 +102,16 @@ impl<T> PagedDeque<T> {
         Some(item)
     }
 
-    /// Drops so many of the first items.
+    /// Removes the first `count` items.
     pub(crate) fn drop_front(&mut self, count: usize) {
         for _ in 0..count {
-            self.pop_front_if(|_| true).expect("it has so many");
+            self.pop_front_if(|_| true).expect("count is at most the length");
         }
     }
 
-    /// Puts one item in the place of one or more. Moves the items before them or those after them, whichever are fewer.
+    /// Replaces a non-empty range with one item, shifting the shorter side of the queue.
     pub(crate) fn replace(&mut self, range: Range<usize>, item: T) {
-        assert!(!range.is_empty(), "an item is replaced");
+        assert!(!range.is_empty(), "range must not be empty");
         let gone = range.len() - 1;
         if gone == 0 {
             self[range.start] = item;
@@ -134,7 +134,7 @@ impl<T> PagedDeque<T> {
         assert!(lens().skip(1).rev().skip(1).all(|len| len == PAGE_ITEMS));
     }
 
-    /// Moves items from one index to another. `spare`, which nobody needs, fills each place that is left.
+    /// Moves items between indexes. `spare` is an unneeded item that fills each vacated position.
     fn shift(&mut self, moves: impl Iterator<Item = (usize, usize)>, mut spare: T) {
         for (from, to) in moves {
             let moved = std::mem::replace(&mut self[from], spare);
@@ -144,7 +144,7 @@ impl<T> PagedDeque<T> {
 
     fn drop_last(&mut self) {
         self.len -= 1;
-        self.pages.back_mut().expect("it has an item").pop_back();
+        self.pages.back_mut().expect("queue is not empty").pop_back();
         self.pages.pop_back_if(|last| last.is_empty());
     }
 
@@ -152,7 +152,7 @@ impl<T> PagedDeque<T> {
         self.pages.front().map_or(0, VecDeque::len)
     }
 
-    /// The page of an index, and the index within that.
+    /// Returns the page number and the index within that page.
     fn locate(&self, index: usize) -> (usize, usize) {
         match index.checked_sub(self.first_len()) {
             None => (0, index),

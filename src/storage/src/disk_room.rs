@@ -1,26 +1,26 @@
-//! What appends may still take of the disk before its reserve is touched.
+//! Tracks how much disk space appends may use before they reach the disk reserve.
 //!
-//! The free space is looked at now and then, and a device writes much in between. So each look
-//! gives the shard a share, which appends use up; when half of it is gone the next look comes at
-//! once. Plain state, no I/O.
+//! Free space is only sampled periodically, and a fast device can write a lot between samples. Each sample therefore
+//! gives the shard a budget that appends consume, and a new sample is requested as soon as half of the budget is used.
+//! This module does no I/O.
 
 use std::cell::Cell;
 
 use tailwater_shards::sync::Notify;
 
-/// One shard's share.
+/// One shard's disk space budget.
 pub(crate) struct DiskRoom {
-    /// How many shards share the disk.
+    /// Number of shards that share the disk.
     shards: u64,
     left: Cell<u64>,
-    /// Below this the disk is looked at again; 0 once that was asked for.
+    /// Remaining budget below which a new free space sample is requested; 0 once it has been requested.
     look_below: Cell<u64>,
-    /// For the disk's watch.
+    /// Wakes the task that samples free disk space.
     pub(crate) look: Notify,
 }
 
 impl DiskRoom {
-    /// No bound, until the first look.
+    /// Creates a budget that is unlimited until the first sample.
     pub(crate) fn new(shards: u16) -> Self {
         Self {
             shards: u64::from(shards.max(1)),
@@ -30,20 +30,20 @@ impl DiskRoom {
         }
     }
 
-    /// Takes note of what is free above the reserve, and of what this shard has logged and no
-    /// segment holds: that takes its room a second time, when it is written there.
+    /// Recomputes the budget from `spare`, the free bytes above the reserve. Subtracts the shard's unflushed WAL bytes,
+    /// which will need space a second time in their segments.
     pub(crate) fn looked(&self, spare: u64, outstanding: u64) {
         let left = (spare / self.shards).saturating_sub(outstanding);
         self.left.set(left);
         self.look_below.set(left / 2);
     }
 
-    /// What appends may take until the next look.
+    /// Returns the bytes that appends may use until the next sample.
     pub(crate) fn left(&self) -> u64 {
         self.left.get()
     }
 
-    /// Takes room for an append. `false`: there is not so much.
+    /// Reserves space for an append. Returns `false` if the budget is insufficient.
     pub(crate) fn take(&self, bytes: u64) -> bool {
         let Some(left) = self.left.get().checked_sub(bytes) else {
             return false;
@@ -56,7 +56,7 @@ impl DiskRoom {
         true
     }
 
-    /// Takes room that is only convenient to have: where there is little, none.
+    /// Reserves space for optional work, only if that takes at most an eighth of the remaining budget.
     pub(crate) fn take_ahead(&self, bytes: u64) -> bool {
         bytes <= self.left.get() / 8 && self.take(bytes)
     }
@@ -69,7 +69,7 @@ mod tests {
     #[test]
     fn a_share_is_used_up_and_half_of_it_asks_for_another_look() {
         let room = DiskRoom::new(2);
-        assert!(room.take(1 << 40), "nothing was looked at yet");
+        assert!(room.take(1 << 40), "budget is unlimited before the first sample");
         room.looked(1000, 100);
         assert!(room.take(200));
         assert!(room.take(1), "just above and just below half");

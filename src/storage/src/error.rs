@@ -1,49 +1,49 @@
-//! What can go wrong in storage, with the facts that a reader of the log line needs.
+//! Storage error types.
 
 use std::io;
 use std::path::PathBuf;
 
-/// Damage found in a file: where it is and what did not hold.
+/// Corruption found in a file: its location and the check that failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{} is damaged at byte {position}: {what}", file.display())]
+#[error("{} is corrupt at byte {position}: {what}", file.display())]
 pub struct Corrupt {
-    /// The damaged file.
+    /// The corrupt file.
     pub file: PathBuf,
-    /// The byte position in it.
+    /// Byte position of the corruption in the file.
     pub position: u64,
-    /// What did not hold.
+    /// Description of the failed check.
     pub what: String,
 }
 
-/// Why storage could not do what was asked.
+/// Error of a storage operation.
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
-    /// An operation on a file failed.
+    /// A file system operation failed.
     #[error("{} {}: {source}", doing, path.display())]
     Io {
-        /// What was being done, as "cannot read".
+        /// The failed operation, such as "cannot read".
         doing: &'static str,
         /// The file or directory.
         path: PathBuf,
-        /// The system's answer.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// Another process writes the same WAL.
-    #[error("{} is in use by another process", path.display())]
+    /// Another process holds the lock on a file in the data directory.
+    #[error("{} is in use by another process; stop that process or use a different data directory", path.display())]
     Locked {
         /// The locked file.
         path: PathBuf,
     },
-    /// The data directory is not one of ours, or not this node's.
+    /// The directory or file does not belong to this broker, or is not a Tailwater data directory.
     #[error("{}: {what}", path.display())]
     Foreign {
-        /// The file that says so.
+        /// The file or directory that does not match.
         path: PathBuf,
-        /// What it says.
+        /// Description of the mismatch.
         what: String,
     },
-    /// A file needs a feature that this version does not know.
-    #[error("{} needs the unknown feature bit {bit} (file format {version})", path.display())]
+    /// A file requires a format feature that this version does not support.
+    #[error("{} requires unsupported feature bit {bit} (file format {version}); use a newer version of Tailwater", path.display())]
     UnknownFeature {
         /// The file.
         path: PathBuf,
@@ -52,57 +52,57 @@ pub enum StorageError {
         /// The file's format version.
         version: u16,
     },
-    /// A file that everything else depends on is damaged.
+    /// A file that the operation depends on is corrupt.
     #[error(transparent)]
     Corrupt(#[from] Corrupt),
-    /// The metadata in the log cannot be understood; the sentence is its reader's.
+    /// The cluster metadata in the WAL cannot be decoded. Contains the decoder's error message.
     #[error("{0}")]
     MetadataUnreadable(String),
-    /// Less free space than the reserve: nothing is appended until some is freed.
-    #[error("the disk has less free space than the reserve")]
+    /// Free disk space is below the reserve. Appends are rejected until space is freed.
+    #[error("free space on the disk is below the reserve; delete data or lower --disk-reserve")]
     DiskFull,
-    /// A batch that no WAL file could hold.
-    #[error("a batch of {bytes} bytes is larger than the {limit} that the log can take")]
+    /// The record batch does not fit in a WAL file.
+    #[error("record batch of {bytes} bytes exceeds the limit of {limit} bytes that fit in a WAL file")]
     BatchTooLarge {
-        /// The batch's size.
+        /// Size of the batch in bytes.
         bytes: usize,
-        /// The most that fits.
+        /// Maximum batch size in bytes.
         limit: usize,
     },
-    /// This log is out of service since damage was found in it.
-    #[error("the log is out of service: {0}")]
+    /// The log is offline because corruption was found in it.
+    #[error("the partition is offline: {0}")]
     OutOfService(Corrupt),
     /// The log was dropped.
     #[error("the log was deleted")]
     Dropped,
     /// The offset lies outside the log.
-    #[error("offset {offset} is outside {log_start}..={end}")]
+    #[error("offset {offset} is outside the log's range {log_start}..={end}")]
     OffsetOutOfRange {
-        /// What was asked for.
+        /// The requested offset.
         offset: i64,
         /// The log start offset.
         log_start: i64,
-        /// The end of what may be asked for.
+        /// The highest valid offset.
         end: i64,
     },
-    /// A batch or an epoch that cannot follow what the log has.
+    /// A batch or leader epoch starts below the log end offset, or its epoch is older than the log's last epoch.
     #[error(
-        "offset {offset} of epoch {epoch} cannot follow a log that ends at {end} in epoch {last_epoch}"
+        "cannot append at offset {offset} with leader epoch {epoch}: the log ends at offset {end} in epoch {last_epoch}"
     )]
     Misplaced {
-        /// Where it begins.
+        /// Start offset of the batch or epoch.
         offset: i64,
-        /// Its leader epoch.
+        /// Leader epoch that was appended.
         epoch: i32,
-        /// The log's end.
+        /// The log end offset.
         end: i64,
         /// The log's last epoch; -1 if it has none.
         last_epoch: i32,
     },
-    /// The log is being truncated, and takes nothing until that has ended.
+    /// The log is being truncated and rejects changes until the truncation completes.
     #[error("the log is being truncated")]
     Truncating,
-    /// The shard is going down.
+    /// The shard is shutting down.
     #[error("the shard is shutting down")]
     ShuttingDown,
 }
@@ -120,27 +120,28 @@ impl StorageError {
         }
     }
 
-    /// A sync that failed: whatever the reason, what it was to make durable may be gone.
+    /// Wraps a failed fsync. The error kind is erased so that it is never retried as a full disk: the data may already
+    /// be lost.
     pub(crate) fn unsynced(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
         let failed = Self::io("cannot sync", path);
         move |source| failed(io::Error::other(source))
     }
 
-    /// A file that is in the way could not be removed: whatever the reason, what makes another in its
-    /// place must not go on.
+    /// Wraps a failure to remove a file that must not coexist with its replacement. The error kind is erased so that it
+    /// is never retried as a full disk.
     pub(crate) fn unmade(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
         let failed = Self::io("cannot remove", path);
         move |source| failed(io::Error::other(source))
     }
 
-    /// Whether a write found no space. What it was to write is elsewhere still, and it can be done
-    /// again once there is some.
+    /// Returns whether a write failed for lack of disk space. Its data still exists elsewhere, so the write can be
+    /// retried once space is available.
     pub(crate) fn is_no_space(&self) -> bool {
         use io::ErrorKind::{QuotaExceeded, StorageFull};
         matches!(self, Self::Io { source, .. } if matches!(source.kind(), StorageFull | QuotaExceeded))
     }
 
-    /// Whether a file is not there.
+    /// Returns whether the file was not found.
     pub(crate) fn is_not_found(&self) -> bool {
         matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::NotFound)
     }
@@ -158,26 +159,26 @@ impl StorageError {
     }
 }
 
-/// Why a read could not be answered.
+/// Error of a log read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    /// Below the log start offset or above the end.
-    #[error("offset {offset} is outside {log_start}..={end}")]
+    /// The offset is below the log start offset or above the log end offset.
+    #[error("offset {offset} is outside the log's range {log_start}..={end}")]
     OffsetOutOfRange {
-        /// What was asked for.
+        /// The requested offset.
         offset: i64,
         /// The log start offset.
         log_start: i64,
-        /// The end of what may be read.
+        /// The highest valid offset.
         end: i64,
     },
-    /// Damage was found; the log is out of service from here on.
+    /// Corruption was found, and the log is now offline.
     #[error(transparent)]
     Corrupt(#[from] Corrupt),
     /// The log was dropped.
     #[error("the log was deleted")]
     Dropped,
-    /// The log was truncated while it was read: ask again.
+    /// The log was truncated during the read. The caller should retry.
     #[error("the log was truncated")]
     Truncated,
     /// The file could not be read.
@@ -185,7 +186,7 @@ pub enum ReadError {
     Io {
         /// The file.
         path: PathBuf,
-        /// The system's answer.
+        /// The operating system's error message.
         what: String,
     },
 }

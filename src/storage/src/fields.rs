@@ -1,10 +1,10 @@
-//! Little-endian fields of our own files: written one after the other, taken off one after the
-//! other with every length checked. A reader never panics and never allocates what bytes claim.
+//! Little-endian encoding and bounds-checked decoding of the fields in storage files. The decoder never panics and
+//! never allocates based on an unchecked length.
 
 use bytes::Bytes;
 use uuid::Uuid;
 
-/// The checksum of our own files.
+/// CRC-32C, the checksum of all storage files.
 pub(crate) use tailwater_record::crc32c as crc;
 
 /// Rounds up to whole blocks.
@@ -12,7 +12,7 @@ pub(crate) fn blocks(len: usize) -> usize {
     len.next_multiple_of(tailwater_shards::BLOCK_BYTES)
 }
 
-/// Puts fields at the end of a vector.
+/// Encoder that appends fields to a vector.
 #[derive(Default)]
 pub(crate) struct Writer(pub(crate) Vec<u8>);
 
@@ -41,9 +41,9 @@ impl Writer {
     pub(crate) fn raw(&mut self, v: &[u8]) {
         self.0.extend_from_slice(v);
     }
-    /// A `u32` length and the bytes.
+    /// Writes a `u32` length followed by the bytes.
     pub(crate) fn bytes(&mut self, v: &[u8]) {
-        self.u32(u32::try_from(v.len()).expect("no field of ours reaches 4 GiB"));
+        self.u32(u32::try_from(v.len()).expect("fields are smaller than 4 GiB"));
         self.raw(v);
     }
     pub(crate) fn len(&self) -> usize {
@@ -51,10 +51,10 @@ impl Writer {
     }
 }
 
-/// What [`Reader::u62`] stays below.
+/// Exclusive upper bound of the values that [`Reader::u62`] accepts.
 pub(crate) const U62_END: u64 = 1 << 62;
 
-/// Takes fields off the front. `None` when they end too early.
+/// Decoder that consumes fields from a slice. Each method returns `None` if the input is too short.
 #[derive(Clone, Copy)]
 pub(crate) struct Reader<'a>(pub(crate) &'a [u8]);
 
@@ -84,8 +84,8 @@ impl<'a> Reader<'a> {
     fn u64(&mut self) -> Option<u64> {
         self.array().map(u64::from_le_bytes)
     }
-    /// A position, length or count: below 2^62, where none gets, so that two of them can be added
-    /// and any fits an `i64`. A larger one was not written by us.
+    /// Reads a position, length or count, which must be below 2^62. Valid files never reach that limit, and it
+    /// guarantees that two values can be added and that each fits in an `i64`.
     pub(crate) fn u62(&mut self) -> Option<u64> {
         self.u64().filter(|number| *number < U62_END)
     }
@@ -102,7 +102,8 @@ impl<'a> Reader<'a> {
     pub(crate) fn owned_bytes(&mut self) -> Option<Bytes> {
         self.bytes().map(Bytes::copy_from_slice)
     }
-    /// A count whose elements take at least `least` bytes each, so that it cannot lie upwards.
+    /// Reads an element count, rejecting it if the remaining input cannot hold that many elements of `least` bytes
+    /// each.
     pub(crate) fn count(&mut self, least: usize) -> Option<usize> {
         let count = usize::try_from(self.u32()?).ok()?;
         (count.checked_mul(least)? <= self.0.len()).then_some(count)

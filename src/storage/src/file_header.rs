@@ -1,8 +1,8 @@
-//! The first block of every file of ours but segments: what it is, whose, and of which start.
+//! The header block of every storage file except segments. It identifies the file's kind, cluster and generation.
 //!
-//! 4 KiB: magic, format version, compatible and incompatible feature bits, cluster id,
-//! generation, then what the kind of file adds, and a checksum in the last four bytes.
-//! A compatible bit that is not known is ignored; an incompatible one is refused by name.
+//! The block is 4 KiB: magic, format version, compatible and incompatible feature bits, cluster ID, generation, a
+//! kind-specific body, and a checksum in the last four bytes. Unknown compatible bits are ignored. An unknown
+//! incompatible bit is rejected with an error that gives the bit number.
 
 use std::path::Path;
 
@@ -16,13 +16,13 @@ use crate::ids::Generation;
 use crate::patience::Patience;
 
 const VERSION: u16 = 1;
-/// In a checkpoint: its records may name segments that were cleaned.
+/// Checkpoint feature bit: the checkpoint may reference compacted segments.
 const CLEANED_SEGMENTS: u32 = 1;
-/// In a root file: it may name staging rings, without which a start would lose what is in them.
+/// Root file feature bit: the file may reference staging rings. A version that ignored them would lose their data.
 const STAGING_RINGS: u32 = 1;
 const CRC_AT: usize = BLOCK_BYTES - 4;
 
-/// The kinds of files, by their magic.
+/// File kinds, each with its own magic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     Root,
@@ -49,7 +49,7 @@ impl Kind {
         }
     }
 
-    /// The incompatible features that are known of such a file; a new one has them all.
+    /// Returns the incompatible feature bits supported for this kind of file. New files set all of them.
     fn incompatible(self) -> u32 {
         match self {
             Kind::Checkpoint => CLEANED_SEGMENTS,
@@ -64,27 +64,27 @@ impl Kind {
     }
 }
 
-/// A file's first block.
+/// The decoded first block of a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct FileHeader {
     pub(crate) kind: Kind,
     pub(crate) cluster_id: Uuid,
     pub(crate) generation: Generation,
-    /// What the kind of file adds.
+    /// Fields specific to the file kind.
     pub(crate) body: Vec<u8>,
 }
 
-/// What a first block that is not one of ours is.
+/// Reason why a file header could not be decoded.
 #[derive(Debug)]
 pub(crate) enum HeaderProblem {
-    /// Too short, another magic, or a wrong checksum: torn, rotten or foreign.
+    /// The block is too short or has a wrong magic or checksum: the file is torn, corrupt or not a storage file.
     Invalid(&'static str),
-    /// Valid, but not to be read by this version.
+    /// The header is valid, but this version does not support the file.
     Refused(StorageError),
 }
 
 impl FileHeader {
-    /// Puts the block at the start of `into`, which is zero there.
+    /// Encodes the header into the first block of `into`, which must be zeroed.
     pub(crate) fn encode_into(&self, into: &mut [u8]) {
         let mut w = Writer(Vec::with_capacity(256));
         w.raw(self.kind.magic());
@@ -109,21 +109,21 @@ impl FileHeader {
         buf
     }
 
-    /// Reads the block at the start of `bytes`; `path` is for the error's text.
+    /// Decodes the header at the start of `bytes`. `path` is used only in error messages.
     pub(crate) fn decode(kind: Kind, path: &Path, bytes: &[u8]) -> Result<Self, HeaderProblem> {
         use HeaderProblem::{Invalid, Refused};
         let block = bytes
             .get(..BLOCK_BYTES)
-            .ok_or(Invalid("it is shorter than its header"))?;
+            .ok_or(Invalid("file is shorter than its header"))?;
         let (covered, stored) = block.split_at(CRC_AT);
         let mut r = Reader(covered);
         if r.raw(8) != Some(kind.magic().as_slice()) {
-            return Err(Invalid("it does not begin with its magic"));
+            return Err(Invalid("file header has the wrong magic number"));
         }
         if stored != crc(covered).to_le_bytes() {
-            return Err(Invalid("its header's checksum is wrong"));
+            return Err(Invalid("file header checksum mismatch"));
         }
-        let short = || Invalid("its header is too short");
+        let short = || Invalid("file header is too short");
         let version = r.u16().ok_or_else(short)?;
         let _reserved = r.u16().ok_or_else(short)?;
         let _compatible = r.u32().ok_or_else(short)?;
@@ -148,7 +148,7 @@ impl FileHeader {
         })
     }
 
-    /// Like [`Self::decode`], for files that must be valid.
+    /// Decodes like [`Self::decode`], but reports an invalid header as corruption.
     pub(crate) fn require(kind: Kind, path: &Path, bytes: &[u8]) -> Result<Self, StorageError> {
         Self::decode(kind, path, bytes).map_err(|problem| match problem {
             HeaderProblem::Invalid(what) => StorageError::corrupt(path, 0, what),
@@ -157,7 +157,7 @@ impl FileHeader {
     }
 }
 
-/// Reads a file's first block. One that stays unreadable reads as nothing.
+/// Reads a file's first block. Returns empty bytes if the block is still unreadable after retries.
 pub(crate) async fn read_first_block(path: &Path) -> Result<Bytes, StorageError> {
     use tailwater_shards::{File, OpenOptions};
     let file = File::open(path, OpenOptions::READ)

@@ -1,5 +1,5 @@
-//! For the fuzz targets alone: makes bytes that a fuzzer has changed pass the checksums, so that it
-//! gets to see what lies behind them. Nothing here is part of the program.
+//! Fuzzing support: fixes the checksums of mutated files so that the fuzzer reaches the code behind the checksum
+//! checks. Not compiled into the broker.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -17,17 +17,16 @@ use crate::wal::file::{WalFileHeader, WalName};
 use crate::wal::format::{COMMIT_HEADER_BYTES, CommitHeader, ENTRY_HEADER_BYTES, EntryHeader};
 use crate::wal::witness;
 
-/// How much of a file is set right.
+/// Options for fixing up a mutated file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Forgery {
-    /// The data directory that headers are to name.
+    /// Cluster ID to write into the file headers.
     pub cluster_id: Uuid,
-    /// Besides checksums: each commit at its LSN and after the one before it, each group in turn.
+    /// Whether to also fix the LSNs and back links of WAL batches and the sequence numbers of checkpoints.
     pub chain: bool,
 }
 
-/// Makes the file of this name, relative to its data directory, pass its checksums: its header
-/// names what its name says, and every other sum is that of the bytes that are there.
+/// Rewrites a file's header to match its `name`, which is relative to the data directory, and recomputes all checksums.
 pub fn forge(name: &Path, bytes: &mut [u8], forgery: Forgery) {
     let file = name.file_name().and_then(|name| name.to_str());
     let file = file.unwrap_or_default();
@@ -54,7 +53,7 @@ pub fn forge(name: &Path, bytes: &mut [u8], forgery: Forgery) {
     }
 }
 
-/// The topics that the commits of a WAL file name, as many as are to be opened.
+/// Returns up to `count_max` topic IDs referenced by the batches of a WAL file.
 pub fn topics(bytes: &[u8], count_max: usize) -> BTreeSet<Uuid> {
     let mut found = BTreeSet::new();
     for commit in (BLOCK_BYTES..bytes.len()).step_by(BLOCK_BYTES) {
@@ -78,13 +77,13 @@ fn put(bytes: &mut [u8], at: usize, field: &[u8]) {
     }
 }
 
-/// Puts the checksum of `bytes` before `at` there.
+/// Stores the checksum of `bytes[..at]` at position `at`.
 fn put_sum(bytes: &mut [u8], at: usize) {
     let sum = bytes.get(..at).map(crc).unwrap_or_default();
     put(bytes, at, &sum.to_le_bytes());
 }
 
-/// Magic, whose, of which start, and the checksum; what the kind of file adds stays as it is.
+/// Fixes the magic, cluster ID, generation and checksum, leaving the kind-specific body unchanged.
 fn forge_header(
     kind: Kind,
     cluster_id: Option<Uuid>,
@@ -103,7 +102,7 @@ fn forge_header(
     let plain = plain.encode();
     let (magic, rest) = plain.split_at(8);
     put(block, 0, magic);
-    // After the magic: the version and the feature bits, which the fuzzer may set.
+    // Skip the version and feature bits, which stay under the fuzzer's control.
     let (_, rest) = rest.split_at(12);
     let (id, rest) = rest.split_at(16);
     if cluster_id.is_some() {
@@ -115,7 +114,7 @@ fn forge_header(
     put_sum(block, BLOCK_BYTES - 4);
 }
 
-/// What the header of a file adds to what every header says.
+/// Byte position of the kind-specific body in a file header.
 const OWN_AT: usize = 48;
 
 fn forge_wal(name: WalName, bytes: &mut [u8], forgery: Forgery) {
@@ -172,7 +171,7 @@ fn forge_commit(
     Some((header, sum))
 }
 
-/// The sum of an entry's body, as far as it lies in its commit, and that of the entry's header.
+/// Fixes the checksums of an entry's body and header, if the body lies within the WAL batch.
 fn forge_entry(commit: &mut [u8], at: usize) -> Option<()> {
     let mut header = commit.get(at..at + ENTRY_HEADER_BYTES)?.to_vec();
     put_sum(&mut header, ENTRY_HEADER_BYTES - 4);
@@ -218,7 +217,7 @@ fn forge_checkpoint(
 }
 
 fn forge_index(bytes: &mut [u8]) -> Option<()> {
-    // Base, length, largest timestamp and interval come before the count and the entries' sum.
+    // The base offset, length, largest timestamp and interval precede the entry count and checksum.
     let mut count = Reader(bytes.get(OWN_AT + 32..)?);
     let count = count.u32()? as usize;
     let entries = bytes.get(BLOCK_BYTES..)?.get(..count.checked_mul(16)?)?;

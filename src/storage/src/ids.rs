@@ -1,4 +1,4 @@
-//! Names of things that outlive a process: partitions by topic id, and generations.
+//! Persistent identifiers: partitions, generations and timelines.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -6,23 +6,23 @@ use std::path::{Path, PathBuf};
 use tailwater_shards::ShardId;
 use uuid::Uuid;
 
-/// A partition, named by its topic's id: never by a name, which may be given again.
+/// A partition, identified by topic ID because topic names can be reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TopicPartition {
-    /// The topic's id.
+    /// The topic ID.
     pub topic: Uuid,
-    /// The partition's index in it.
+    /// The partition index.
     pub partition: i32,
 }
 
 impl TopicPartition {
-    /// Names a partition.
+    /// Creates a partition identifier.
     #[must_use]
     pub const fn new(topic: Uuid, partition: i32) -> Self {
         Self { topic, partition }
     }
 
-    /// The partition's directory under the data directory.
+    /// Returns the partition's directory under the data directory.
     pub(crate) fn directory(&self, data_dir: &Path) -> PathBuf {
         data_dir
             .join(self.topic.as_hyphenated().to_string())
@@ -36,7 +36,8 @@ impl fmt::Display for TopicPartition {
     }
 }
 
-/// A counter of starts, durable before anything else happens in a start. The first is 1.
+/// Number of broker startups on a data directory, beginning at 1. Each startup makes its new generation durable before
+/// it writes any new data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Generation(pub u64);
 
@@ -46,13 +47,13 @@ impl fmt::Display for Generation {
     }
 }
 
-/// A counter of a log's truncations. A log gives an offset again after a truncation, but never in the same
-/// timeline. (docs/decisions/truncation.md)
+/// Number of times a log has been truncated. Offsets are reused after a truncation, but never within one timeline. See
+/// docs/decisions/truncation.md.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Timeline(pub(crate) u32);
 
 impl Timeline {
-    /// That of a log that was never truncated.
+    /// The timeline of a log that was never truncated.
     pub(crate) const FIRST: Self = Self(0);
 
     pub(crate) fn next(self) -> Self {
@@ -60,13 +61,13 @@ impl Timeline {
     }
 }
 
-/// Which shard owns a partition: a topic's partitions are dealt round the shards from a place
-/// that its id decides. Pure, so that every shard and every start of the same size agree.
+/// Returns the shard that owns a partition. A topic's partitions are assigned round-robin, starting at a shard derived
+/// from the topic ID. The function is pure, so all shards and all runs with the same shard count agree.
 #[must_use]
 pub fn owner(tp: TopicPartition, shards: u16) -> ShardId {
     assert!(shards > 0, "a broker has at least one shard");
     let (high, low) = tp.topic.as_u64_pair();
-    // The bits of a random UUID are mixed already; the multiplication serves ids made by hand.
+    // Random UUIDs are already well mixed; the multiplication helps with hand-written IDs.
     let hash = (high ^ low.rotate_left(32)).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 33;
     let index = hash.wrapping_add(u64::from(tp.partition.unsigned_abs())) % u64::from(shards);
     ShardId(u16::try_from(index).expect("a remainder of a u16 fits"))

@@ -1,13 +1,26 @@
-//! Storage: the write-ahead log of each shard, its segments, checkpoints and recovery.
+//! Storage engine: per-shard write-ahead log (WAL), segments, checkpoints and recovery.
 //!
-//! It owns every file of a data directory. It knows batches by their headers only, and nothing of
-//! topics' names, clients or high watermarks. A start has two phases: [`recover`] on shard 0 reads
-//! what is there and makes this start's generation durable; [`Storage::start`] on each shard takes
-//! its seed. An append fixes the order synchronously and gives a [`Ticket`]; what is written and
-//! what is durable is waited for separately.
+//! This crate owns every file in the data directory. It does not know about topic names, clients or high watermarks,
+//! and its append and read paths use only record batch headers.
 //!
-//! Invariants: a byte that was acknowledged as durable is never rewritten in place, only copied
-//! elsewhere and then freed; nothing is served before the past generations' WALs are sealed.
+//! Startup has two phases. [`recover`] runs on shard 0, reads the data directory and makes the new generation durable.
+//! [`Storage::start`] then runs on each shard with that shard's recovered state. An append assigns offsets
+//! synchronously and returns a [`Ticket`], with which the caller waits separately until the data is written or durable.
+//!
+//! # Terms
+//!
+//! - **WAL batch**: one WAL write that holds many appends (group commit).
+//! - **LSN**: a byte position in a shard's WAL stream.
+//! - **Extent**: consecutive record batches of one log within one WAL batch.
+//! - **Written**: survives a process crash. **Durable**: fsynced, so it also survives power loss.
+//! - **Segment flush**: copying durable data from the WAL to segment files. Until then the data is *unflushed*.
+//! - **Relocation**: copying a small unflushed extent to the head of the WAL so that an old WAL file can be freed.
+//! - **Generation**: one run of the broker. A **seal** fixes the end LSN of a previous generation's WAL.
+//!
+//! # Invariants
+//!
+//! - Data acknowledged as durable is never overwritten in place. It is only copied elsewhere and then freed.
+//! - No request is served before the WALs of previous generations are sealed.
 
 mod background;
 mod checkpoint;

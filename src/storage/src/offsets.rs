@@ -1,5 +1,5 @@
-//! The ends of a log. They are newtypes without conversions between them, so that no code can
-//! take one for another: what is appended is not written, and what is written is not durable.
+//! The end offsets of a log: appended, written and durable. They are distinct types without conversions, so that they
+//! cannot be confused.
 
 use std::fmt;
 
@@ -18,15 +18,14 @@ macro_rules! end {
 }
 
 end! {
-    /// The next offset to be given: Kafka's log end offset. Everything below has its order.
+    /// The log end offset: the next offset to be assigned. The order of all records below it is fixed.
     AppendedEnd
 }
 end! {
-    /// Below this offset every byte has been written, and survives the process. Never exceeds
-    /// [`AppendedEnd`].
+    /// The offset below which all data survives a process crash. Never exceeds [`AppendedEnd`].
     WrittenEnd
 }
 end! {
-    /// Below this offset every byte survives a power cut. Never exceeds [`WrittenEnd`].
+    /// The offset below which all data is fsynced and survives power loss. Never exceeds [`WrittenEnd`].
     DurableEnd
 }

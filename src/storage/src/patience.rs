@@ -1,7 +1,7 @@
-//! Reads of the past that are tried again when they fail.
+//! Retries failed reads during recovery.
 //!
-//! A start takes a block that cannot be read for damage or for a torn tail, which costs what the
-//! block held. An error that goes away must not cost anything.
+//! Recovery treats an unreadable block as corruption or as a torn tail, and loses the block's data either way. A
+//! transient error must not cause such a loss.
 #![deny(clippy::indexing_slicing)]
 
 use std::io;
@@ -14,11 +14,11 @@ use tailwater_shards::{BLOCK_BYTES, File, IoClass, OpenOptions, sleep};
 use crate::error::StorageError;
 use crate::fields::blocks;
 
-/// Before the second try and the third.
+/// Delays before the second and third attempts.
 const PAUSES: [Duration; 2] = [Duration::from_millis(5), Duration::from_millis(50)];
 
-/// How many more pauses are made for one file. Once there are none left, a read that fails is not
-/// tried again: a file full of bad blocks holds a start up for a second or so.
+/// Remaining retry budget for one file. Once it is used up, failed reads are not retried, so a file full of bad blocks
+/// delays startup by only about a second.
 pub(crate) struct Patience(u32);
 
 impl Default for Patience {
@@ -28,7 +28,7 @@ impl Default for Patience {
 }
 
 impl Patience {
-    /// Reads aligned blocks, up to three times.
+    /// Reads aligned blocks, making up to three attempts.
     pub(crate) async fn read(
         &mut self,
         file: &File,
@@ -42,7 +42,7 @@ impl Patience {
                 Ok(bytes) => return Ok(bytes),
                 Err(error) => error,
             };
-            tracing::warn!(%error, path = %path.display(), position, "a read failed");
+            tracing::warn!(%error, path = %path.display(), position, "file read failed");
             let (Some(pause), Some(left)) = (pauses.next(), self.0.checked_sub(1)) else {
                 return Err(error);
             };
@@ -52,7 +52,7 @@ impl Patience {
     }
 }
 
-/// A whole small file; blocks that stay unreadable come back as zeros.
+/// Reads a whole small file. Blocks that are still unreadable after retries are returned as zeros.
 pub(crate) async fn read_whole(path: &Path) -> Result<Bytes, StorageError> {
     let file = File::open(path, OpenOptions::READ)
         .await
@@ -60,8 +60,8 @@ pub(crate) async fn read_whole(path: &Path) -> Result<Bytes, StorageError> {
     let size = file
         .size()
         .await
-        .map_err(StorageError::io("cannot measure", path))?;
-    let size = usize::try_from(size).expect("64-bit addresses");
+        .map_err(StorageError::io("cannot get the size of", path))?;
+    let size = usize::try_from(size).expect("usize is 64 bits wide");
     let whole = if size == 0 {
         Ok(Bytes::new())
     } else {

@@ -1,7 +1,8 @@
-//! The root file of a data directory: whose it is, how many starts it has seen, and which WAL
-//! directory belongs to it.
+//! The data directory's root file, comparable to Kafka's `meta.properties`. It holds the cluster ID, node ID,
+//! generation and WAL directory ID.
 //!
-//! Replaced as a whole: written under another name, synced, renamed, the directory synced.
+//! The file is replaced atomically: written under a temporary name, fsynced and renamed, and then the directory is
+//! fsynced.
 
 use std::path::{Path, PathBuf};
 
@@ -20,10 +21,10 @@ const KAFKAS_NAME: &str = "meta.properties";
 const NEW_NAME: &str = "root.new";
 pub(crate) const LOCK_NAME: &str = "lock";
 const WAL_DIR_NAME: &str = "wal-dir";
-/// Where a data directory has the staging rings, unless they are elsewhere.
+/// Name of the default staging ring directory within the data directory.
 pub const STAGING_DIR_NAME: &str = "staging";
 
-/// The directory in the data directory that the program keeps keys and certificates in: none of it is looked at here.
+/// Name of the subdirectory in which the broker keeps keys and certificates. Storage ignores its contents.
 pub const SECURE_DIR_NAME: &str = "secure";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,13 +33,13 @@ pub(crate) struct Root {
     pub(crate) generation: Generation,
     pub(crate) node_id: i32,
     pub(crate) shards: u16,
-    /// The id of a WAL directory of its own; nil for the one inside the data directory.
+    /// ID of the separate WAL directory, or nil if the WAL is inside the data directory.
     pub(crate) wal_dir_id: Uuid,
-    /// There have been WAL files. From then on there are always some: a WAL directory without any
-    /// has lost them.
+    /// Whether a WAL file has ever been created. From then on there is always at least one, so an empty WAL directory
+    /// means data loss.
     pub(crate) has_wal: bool,
-    /// Where this generation has its staging rings, if it has any: the next start looks there,
-    /// whatever its own are.
+    /// Location of this generation's staging rings, if any. The next startup replays them from there, regardless of its
+    /// own configuration.
     pub(crate) staging: Option<StagingPlace>,
 }
 
@@ -47,11 +48,11 @@ pub(crate) fn path(data_dir: &Path) -> PathBuf {
 }
 
 impl Root {
-    /// Reads the root file; `None` if there is none.
+    /// Reads the root file. Returns `None` if it does not exist.
     pub(crate) async fn load(data_dir: &Path) -> Result<Option<Self>, StorageError> {
         let path = path(data_dir);
         let exists = dir::exists(&path).await;
-        if !exists.map_err(StorageError::io("cannot look for", &path))? {
+        if !exists.map_err(StorageError::io("cannot check the existence of", &path))? {
             return Ok(None);
         }
         let block = read_first_block(&path).await?;
@@ -78,7 +79,7 @@ impl Root {
         }))
     }
 
-    /// Replaces the root file, durably.
+    /// Replaces the root file atomically and durably.
     pub(crate) async fn store(&self, data_dir: &Path) -> Result<(), StorageError> {
         let mut body = Writer::default();
         body.i32(self.node_id);
@@ -110,7 +111,7 @@ impl Root {
 }
 
 async fn write_new(path: &Path, header: &FileHeader) -> Result<(), StorageError> {
-    // What an interrupted start left is in the way.
+    // Remove any file left by an interrupted startup.
     match dir::remove_file(path).await {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
             return Err(StorageError::io("cannot remove", path)(error));
@@ -128,11 +129,10 @@ async fn write_new(path: &Path, header: &FileHeader) -> Result<(), StorageError>
     Ok(())
 }
 
-/// A directory without a root file has to be empty, or hold only what the first start makes
-/// before the root file.
+/// Checks that a directory without a root file is empty, apart from what the first startup creates before that file.
 pub(crate) async fn require_empty(data_dir: &Path) -> Result<(), StorageError> {
     let exists = dir::exists(data_dir).await;
-    if !exists.map_err(StorageError::io("cannot look for", data_dir))? {
+    if !exists.map_err(StorageError::io("cannot check the existence of", data_dir))? {
         return Ok(());
     }
     let entries = dir::list(data_dir)
@@ -142,14 +142,13 @@ pub(crate) async fn require_empty(data_dir: &Path) -> Result<(), StorageError> {
         return Err(StorageError::Foreign {
             path: data_dir.into(),
             what: format!(
-                "it holds the data of a Kafka broker ({KAFKAS_NAME} is there), which only Kafka can \
-                 read: give this broker a directory of its own, and let a tool such as MirrorMaker \
-                 copy the topics"
+                "this is the data directory of a Kafka broker (found {KAFKAS_NAME}), which Tailwater \
+                 cannot read; use an empty directory and copy the topics with a tool such as MirrorMaker"
             ),
         });
     }
     for entry in entries {
-        // The directories are made before the root file and filled after it.
+        // These directories are created before the root file but only filled after it.
         let harmless = match entry.name.as_str() {
             NEW_NAME | LOCK_NAME | SECURE_DIR_NAME | "lost+found" => true,
             "wal" | "checkpoint" | STAGING_DIR_NAME if entry.is_dir => {
@@ -165,7 +164,7 @@ pub(crate) async fn require_empty(data_dir: &Path) -> Result<(), StorageError> {
             return Err(StorageError::Foreign {
                 path: data_dir.into(),
                 what: format!(
-                    "it has no root file, but it is not empty: {} is there",
+                    "not a Tailwater data directory: it has no root file and is not empty (found {}); use an empty directory",
                     entry.name
                 ),
             });
@@ -174,21 +173,21 @@ pub(crate) async fn require_empty(data_dir: &Path) -> Result<(), StorageError> {
     Ok(())
 }
 
-/// The identity of a WAL directory of its own; `None` if it has none yet.
+/// Reads the ID of a separate WAL directory. Returns `None` if it has none yet.
 pub(crate) async fn load_wal_dir_id(wal_dir: &Path) -> Result<Option<Uuid>, StorageError> {
     let path = wal_dir.join(WAL_DIR_NAME);
     let exists = dir::exists(&path).await;
-    if !exists.map_err(StorageError::io("cannot look for", &path))? {
+    if !exists.map_err(StorageError::io("cannot check the existence of", &path))? {
         return Ok(None);
     }
     let block = read_first_block(&path).await?;
     let header = FileHeader::require(Kind::WalDir, &path, &block)?;
     let id = Reader(&header.body).uuid();
     id.map(Some)
-        .ok_or_else(|| StorageError::corrupt(path, 0, "the identity file is too short"))
+        .ok_or_else(|| StorageError::corrupt(path, 0, "the WAL directory ID file is too short"))
 }
 
-/// Gives a WAL directory its identity, durably.
+/// Durably writes the ID of a separate WAL directory.
 pub(crate) async fn store_wal_dir_id(
     wal_dir: &Path,
     cluster_id: Uuid,

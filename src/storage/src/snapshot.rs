@@ -1,17 +1,20 @@
-//! Snapshots of what a log's records add up to: a start reads one, and only the records after it.
+//! Snapshots of the state derived from a log, so that loading only replays the records after the snapshot.
 //!
-//! Owns one file in the partition's directory, and whether it may be believed. What is in it is the
-//! log's owner's: pieces of bytes, in order. A snapshot is a shortcut and never the truth: the log
-//! has all that is in it, whatever becomes of the file.
+//! This module manages and validates one file in the partition's directory. Its contents are an ordered sequence of
+//! opaque pieces defined by the log's owner. A snapshot is only an optimization: the log remains the source of truth,
+//! whatever happens to the file.
 //!
-//! The owner may go on appending while it makes one. So a snapshot has two ends: replay begins at
-//! `from`, where the log ended when it was begun; and it may hold what records below `upto` say,
-//! where the log ended when its last piece was taken.
+//! The owner may keep appending while it writes a snapshot, so a snapshot has two offsets. Replay starts at `from`, the
+//! log end offset when the snapshot began. The snapshot may include the effects of records below `upto`, the log end
+//! offset when its last piece was written.
 //!
-//! Invariants: a file takes its name when all of it is durable, and the log up to `upto` is; one is
-//! believed only when every checksum holds, the log reaches from `from` to `upto`, its records there
-//! are of the same leader epochs, and none of them has been compacted away since.
-//! (docs/decisions/group-snapshots.md)
+//! Invariants:
+//!
+//! - The file gets its final name only after both it and the log up to `upto` are durable.
+//! - A snapshot is used only if all checksums match, the log covers `from..upto` with the same leader epochs, and none
+//!   of those records has been compacted since.
+//!
+//! See docs/decisions/group-snapshots.md.
 #![deny(clippy::indexing_slicing)]
 
 use std::path::{Path, PathBuf};
@@ -32,25 +35,25 @@ use crate::segment::writer::{create_all, sync_upwards};
 use crate::storage::Shared;
 
 const NAME: &str = "snapshot";
-/// One that is being made. What an earlier process left of one is replaced.
+/// Name of a snapshot that is being written. A leftover from an earlier process is replaced.
 const NEW_NAME: &str = "snapshot.new";
-/// A piece's number, length and checksum.
+/// Size of a piece's header: its number, length and checksum.
 const PIECE_HEADER_BYTES: usize = 16;
-/// A longer piece is none of ours.
+/// Maximum size of a piece. A larger length indicates corruption.
 const PIECE_BYTES_MAX: usize = 64 << 20;
 
 const READ_ONLY: OpenOptions = OpenOptions::READ;
 
-/// What a snapshot says of its log.
+/// The log range that a snapshot was taken over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Span {
     from: i64,
     upto: i64,
-    /// Of the records before `from` and before `upto`; -1 where there is none.
+    /// Leader epochs of the records just before `from` and `upto`; -1 if there is no such record.
     epochs: (i32, i32),
 }
 
-/// A snapshot that is being written. Dropped before its end, it is none.
+/// Writer of a snapshot. If it is dropped before it is finished, no snapshot is created.
 pub struct SnapshotWriter {
     shared: Rc<Shared>,
     log: Log,
@@ -58,11 +61,11 @@ pub struct SnapshotWriter {
     from: i64,
     pieces: u64,
     end: u64,
-    /// Over the checksums of all pieces so far.
+    /// Running checksum over the checksums of all pieces so far.
     chain: u32,
 }
 
-/// A snapshot that is being read.
+/// Reader of a snapshot.
 #[derive(Debug)]
 pub struct SnapshotReader {
     file: File,
@@ -76,8 +79,8 @@ pub struct SnapshotReader {
     expected: u32,
 }
 
-/// Reads the snapshot of a partition, if there is one, and checks all its checksums: whether there is
-/// one. Whether the log still reaches where it says only a start knows, which needs none.
+/// Verifies all checksums of a partition's snapshot, and returns whether one exists. Does not check that the log still
+/// covers the snapshot's range; that is done on load, which can do without a snapshot.
 pub(crate) async fn verify(data_dir: &Path, tp: TopicPartition) -> Result<bool, StorageError> {
     let path = tp.directory(data_dir).join(NAME);
     if !dir::exists(&path).await.unwrap_or(false) {
@@ -116,17 +119,17 @@ fn chained(chain: u32, piece: u32) -> u32 {
 }
 
 impl Log {
-    /// The epoch of the record before an offset; -1 if there is none.
+    /// Returns the leader epoch of the record before `offset`, or -1 if there is none.
     fn epoch_before(&self, offset: i64) -> i32 {
         let before = offset.checked_sub(1).filter(|before| *before >= 0);
         before.and_then(|at| self.epoch_at(at)).unwrap_or(-1)
     }
 
-    /// Begins a snapshot of what the records below `from` add up to now, and maybe later ones. What is
-    /// appended while its pieces are made may be in it or not.
+    /// Starts a snapshot of the state derived from the records below `from`. The snapshot may or may not include
+    /// records appended while it is written.
     ///
     /// # Errors
-    /// Failed I/O, or a disk that is full: there is no snapshot then, and nothing else is wrong.
+    /// Fails on an I/O error or a full disk. No snapshot is created, and the log is unaffected.
     pub fn begin_snapshot(
         &self,
         from: i64,
@@ -149,10 +152,10 @@ impl Log {
         })
     }
 
-    /// An empty file for a new snapshot.
+    /// Creates an empty file for a new snapshot.
     async fn create(&self, shared: &Shared) -> Result<File, StorageError> {
         let directory = directory(shared, self.topic_partition());
-        // Whoever drops the log waits for this before it removes the directory.
+        // Dropping the log waits for this permit before it removes the directory.
         let _writing = shared.no_writers().await;
         if self.is_dropped() {
             return Err(StorageError::ShuttingDown);
@@ -172,7 +175,7 @@ impl Log {
             .map_err(StorageError::io("cannot create", &path))
     }
 
-    /// The snapshot to begin with, if there is one that may be believed.
+    /// Opens the log's snapshot, if there is a valid one.
     pub fn open_snapshot(&self) -> LocalBoxFuture<'_, Option<SnapshotReader>> {
         Box::pin(async move {
             let shared = self.shared().ok()?;
@@ -182,7 +185,7 @@ impl Log {
                 Ok(reader) => Some(reader),
                 Err(what) => {
                     let partition = self.topic_partition();
-                    tracing::warn!(%partition, what, "a snapshot is left aside");
+                    tracing::warn!(%partition, what, "ignoring invalid snapshot");
                     file.close().await;
                     None
                 }
@@ -199,36 +202,36 @@ impl Log {
         let opened = SnapshotReader::open(file, path, self.topic_partition()).await;
         let (cluster_id, span, reader) = opened.map_err(|error| error.to_string())?;
         if cluster_id != shared.cluster_id {
-            return Err("it is of another cluster".to_owned());
+            return Err("snapshot belongs to another cluster".to_owned());
         }
         self.check(span)?;
         Ok(reader)
     }
 
-    /// Whether the log still is the one that the snapshot was made of.
+    /// Checks that the log still matches the snapshot's range.
     fn check(&self, span: Span) -> Result<(), &'static str> {
         if span.from < self.log_start() {
-            return Err("the log begins after it");
+            return Err("snapshot is below the log start offset");
         }
         if planted::is(Planted::SnapshotAheadOfLog) {
             return Ok(());
         }
         if span.upto > self.durable_end().0 || span.from > span.upto {
-            return Err("it is ahead of the log");
+            return Err("snapshot is ahead of the log");
         }
-        // A tombstone may have gone, and the snapshot have what it removed.
+        // Compaction may have removed a tombstone for a key that the snapshot still contains.
         if span.from < self.cleaned_end() {
-            return Err("the log was compacted after it");
+            return Err("log was compacted past the snapshot");
         }
         let epochs = (self.epoch_before(span.from), self.epoch_before(span.upto));
         if epochs != span.epochs {
-            return Err("the log has other records in its place");
+            return Err("snapshot's leader epochs do not match the log");
         }
         Ok(())
     }
 }
 
-/// Partition, span, number of pieces, end of the file, and the checksum of all pieces.
+/// Header body of a snapshot: partition, log range, number of pieces, file size, and checksum of all pieces.
 type Body = ((Uuid, i32), Span, u64, u64, u32);
 
 fn decode_body(body: &[u8]) -> Option<Body> {
@@ -253,20 +256,20 @@ impl std::fmt::Debug for SnapshotWriter {
 }
 
 impl SnapshotWriter {
-    /// Where replay will begin.
+    /// Returns the offset at which replay will start.
     #[must_use]
     pub fn from(&self) -> i64 {
         self.from
     }
 
-    /// Adds a piece. It must not be empty, nor longer than 64 MiB.
+    /// Appends a piece, which must be non-empty and at most 64 MiB.
     ///
     /// # Errors
-    /// Failed I/O, or a disk that is full.
+    /// Fails on an I/O error or a full disk.
     pub async fn push(&mut self, piece: &[u8]) -> Result<(), StorageError> {
         assert!(
             !piece.is_empty() && piece.len() <= PIECE_BYTES_MAX,
-            "a piece's size"
+            "snapshot piece must be between 1 byte and 64 MiB"
         );
         let len = blocks(PIECE_HEADER_BYTES + piece.len());
         if self.log.is_dropped() || !self.shared.disk_room.take_ahead(len as u64) {
@@ -275,7 +278,7 @@ impl SnapshotWriter {
         let sum = piece_crc(self.pieces, piece);
         let mut w = Writer(Vec::with_capacity(PIECE_HEADER_BYTES));
         w.u64(self.pieces);
-        w.u32(u32::try_from(piece.len()).expect("it was just checked"));
+        w.u32(u32::try_from(piece.len()).expect("length was checked above"));
         w.u32(sum);
         let mut buf = DmaBuf::zeroed(len);
         let (head, rest) = buf.split_at_mut(PIECE_HEADER_BYTES);
@@ -296,11 +299,10 @@ impl SnapshotWriter {
         directory(&self.shared, self.log.topic_partition()).join(name)
     }
 
-    /// Ends it, with what was appended by now: the snapshot counts when this returns. Returns its
-    /// bytes.
+    /// Completes the snapshot at the current log end offset and makes it the current one. Returns its size in bytes.
     ///
     /// # Errors
-    /// Failed I/O: the snapshot before it counts still.
+    /// Fails on an I/O error, in which case the previous snapshot remains in use.
     pub fn finish(mut self) -> LocalBoxFuture<'static, Result<u64, StorageError>> {
         Box::pin(async move {
             let upto = self.log.appended_end().0;
@@ -348,8 +350,8 @@ impl SnapshotWriter {
             let directory = directory(&self.shared, tp);
             let synced = sync_upwards(&directory, &self.shared.config.data_dir).await;
             if let Err(error) = synced {
-                // Segments' names may be among what is lost.
-                tailwater_shards::fatal(&format!("a directory cannot be synced: {error}"));
+                // Fatal, because the failed fsync may also have lost the directory entries of segments.
+                tailwater_shards::fatal(&format!("directory fsync failed: {error}"));
             }
             Ok(self.end)
         })
@@ -357,7 +359,7 @@ impl SnapshotWriter {
 }
 
 impl SnapshotReader {
-    /// Reads the first block of a partition's snapshot: of which cluster it is, and its ends.
+    /// Reads a snapshot's header. Returns its cluster ID, its log range and a reader.
     async fn open(
         file: &File,
         path: &Path,
@@ -367,10 +369,10 @@ impl SnapshotReader {
         let block = block.map_err(StorageError::io("cannot read", path))?;
         let header = FileHeader::require(Kind::Snapshot, path, &block)?;
         let damaged = |what| StorageError::corrupt(path, 0, what);
-        let body = decode_body(&header.body).ok_or_else(|| damaged("its header is too short"))?;
+        let body = decode_body(&header.body).ok_or_else(|| damaged("file header is too short"))?;
         let (named, span, pieces, end, expected) = body;
         if named != (tp.topic, tp.partition) {
-            return Err(damaged("it is of another partition"));
+            return Err(damaged("snapshot belongs to another partition"));
         }
         let reader = Self {
             file: file.clone(),
@@ -386,37 +388,37 @@ impl SnapshotReader {
         Ok((header.cluster_id, span, reader))
     }
 
-    /// The first offset to replay after the last piece.
+    /// Returns the first offset to replay after the snapshot is loaded.
     #[must_use]
     pub fn from(&self) -> i64 {
         self.from
     }
 
-    /// The bytes of the file.
+    /// Returns the file size in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.end
     }
 
-    /// The next piece; `None` after the last.
+    /// Returns the next piece, or `None` after the last.
     ///
     /// # Errors
-    /// Damage: what was read before is to be thrown away as well.
+    /// Fails if the snapshot is corrupt. The caller must then discard the earlier pieces too.
     pub async fn next(&mut self) -> Result<Option<Bytes>, StorageError> {
         if self.read == self.pieces {
             if self.chain != self.expected || self.at != self.end {
-                return Err(self.damaged("its pieces are not those of its header"));
+                return Err(self.damaged("snapshot contents do not match its header"));
             }
             return Ok(None);
         }
         let first = self.read_at(self.at, BLOCK_BYTES).await?;
         let mut r = Reader(&first);
         let (Some(number), Some(len), Some(sum)) = (r.u62(), r.u32(), r.u32()) else {
-            return Err(self.damaged("it ends too early"));
+            return Err(self.damaged("unexpected end of file"));
         };
         let len = usize::try_from(len).unwrap_or(usize::MAX);
         if number != self.read || len == 0 || len > PIECE_BYTES_MAX {
-            return Err(self.damaged("no piece begins here"));
+            return Err(self.damaged("invalid snapshot piece header"));
         }
         let total = blocks(PIECE_HEADER_BYTES + len);
         let whole = if total == BLOCK_BYTES {
@@ -426,12 +428,12 @@ impl SnapshotReader {
         };
         let end = PIECE_HEADER_BYTES + len;
         if whole.len() < end {
-            return Err(self.damaged("it ends too early"));
+            return Err(self.damaged("unexpected end of file"));
         }
         let piece = whole.slice(PIECE_HEADER_BYTES..end);
         let trusts = planted::is(Planted::DamagedSnapshotTrusted);
         if piece_crc(number, &piece) != sum && !trusts {
-            return Err(self.damaged("a piece's checksum is wrong"));
+            return Err(self.damaged("snapshot piece checksum mismatch"));
         }
         self.chain = chained(self.chain, sum);
         self.at += total as u64;

@@ -1,49 +1,48 @@
-//! How what nobody waits for is written: in small steps, with a rest after each.
+//! Write pacing: background writes are issued in small steps with a pause after each.
 //!
-//! A commit is acknowledged when the device has stored it, and with it all that the device was given before.
-//! So a MiB written at once beside the log is milliseconds of whatever is acknowledged then: at 2,000
-//! requests a second it was the 99th percentile. In steps of [`STEP_BYTES`] it hardly shows.
+//! A WAL write completes only after the device has also stored everything submitted before it. A single 1 MiB
+//! background write therefore adds milliseconds to the concurrent acknowledgements; at 2,000 requests per second it
+//! determined the 99th percentile. Steps of [`STEP_BYTES`] are barely measurable.
 //!
-//! The more there is to do the longer the steps, so that it keeps up with appends at any rate. What appends
-//! will soon wait for is written without a rest.
+//! Steps grow with the backlog, so that background writes keep up at any append rate. Writes that appends will soon
+//! block on are issued without pauses.
 
 use std::time::Duration;
 
 use tailwater_shards::sleep;
 
-/// The shortest step.
+/// Minimum size of a step.
 const STEP_BYTES: u64 = 32 << 10;
 
-/// The longest.
+/// Maximum size of a step.
 const STEP_BYTES_MAX: u64 = 1 << 20;
 
-/// How long the log has the device for itself after a step, at most and at least.
+/// Longest pause after a step, during which the WAL has the device to itself.
 const REST_MAX: Duration = Duration::from_millis(1);
 const REST_MIN: Duration = Duration::from_micros(250);
 
-/// What is behind is written in about this time, if it is much.
+/// Target time for writing out a large backlog.
 const CATCH_UP: Duration = Duration::from_millis(64);
 
-/// With less than this to append before that waits, there is no time for rests: it is some milliseconds of what
-/// a fast device takes.
+/// WAL headroom below which pacing is disabled. A fast device fills this much in a few milliseconds.
 const AHEAD_BYTES_MIN: u64 = 2 << 20;
 
-/// How the next bytes are written.
+/// Size of the next background write and the pause after it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Step {
-    /// How many, in whole blocks.
+    /// Size of the write in bytes, a multiple of the block size.
     pub(crate) bytes: u64,
     rest: Duration,
 }
 
 impl Step {
-    /// As much as one write may have, and the next one at once.
+    /// The largest write, with no pause.
     pub(crate) const URGENT: Self = Self {
         bytes: STEP_BYTES_MAX,
         rest: Duration::ZERO,
     };
 
-    /// While so much is behind, and `ahead` may be appended before that waits for it.
+    /// Returns the step for a backlog of `behind` bytes, when `ahead` more bytes can be appended before appends block.
     pub(crate) fn of(behind: u64, ahead: u64) -> Self {
         match ahead < AHEAD_BYTES_MIN {
             true => Self::URGENT,
@@ -51,8 +50,9 @@ impl Step {
         }
     }
 
-    /// While `left` has to be written before the log needs it: it has `ahead` to write until then, and has
-    /// written `pace` a millisecond of late. A quarter of that time is meant: writes take some of it, too.
+    /// Returns the step for writing `left` bytes before the WAL uses up its `ahead` bytes of headroom, at its recent
+    /// `pace` in bytes per millisecond. Aims for a quarter of the available time, because the writes themselves take
+    /// time too.
     pub(crate) fn in_time(left: u64, ahead: u64, pace: u64) -> Self {
         match ahead < AHEAD_BYTES_MIN {
             true => Self::URGENT,
@@ -60,18 +60,18 @@ impl Step {
         }
     }
 
-    /// So many bytes a millisecond: first the rests get shorter, then the steps longer.
+    /// Returns the step for `rate` bytes per millisecond. Higher rates first shorten the pause, then enlarge the write.
     fn at(rate: u64) -> Self {
         let shortest = (REST_MAX.as_micros() / REST_MIN.as_micros()) as u64;
         let times = rate.div_ceil(STEP_BYTES).clamp(1, shortest);
         let bytes = (rate / times).clamp(STEP_BYTES, STEP_BYTES_MAX);
         Self {
             bytes: bytes.next_power_of_two(),
-            rest: REST_MAX / u32::try_from(times).expect("a few"),
+            rest: REST_MAX / u32::try_from(times).expect("divisor is small"),
         }
     }
 
-    /// What follows the write.
+    /// Sleeps for the pause that follows the write.
     pub(crate) async fn rest(self) {
         if !self.rest.is_zero() {
             sleep(self.rest).await;

@@ -1,6 +1,5 @@
-//! One shard's storage: its WAL, its logs, and what works for them in the background.
-//!
-//! Everything here belongs to one shard and is used from its tasks alone.
+//! One shard's storage: its WAL, logs and background tasks. All state belongs to one shard and is used only by that
+//! shard's tasks.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -29,12 +28,12 @@ use crate::wal::ring::HURRY_FROM_PERCENT;
 use crate::wal::{CommitTimes, Reached, Ticket, Wal};
 use crate::write_behind::{Past, WRITERS};
 
-/// How long each step of a clean shutdown may take; what is not done by then the WAL has.
+/// Timeout for each step of a clean shutdown. Unfinished work is recovered from the WAL.
 const SHUTDOWN_STEP: Duration = Duration::from_millis(200);
-/// How long writing the segments' tails may take.
+/// Timeout for flushing segments at shutdown.
 const SHUTDOWN_TAILS: Duration = Duration::from_millis(400);
 
-/// What a shard's logs and background tasks share.
+/// State shared by a shard's logs and background tasks.
 pub(crate) struct Shared {
     pub(crate) config: StorageConfig,
     pub(crate) generation: Generation,
@@ -42,17 +41,17 @@ pub(crate) struct Shared {
     pub(crate) wal: Rc<Wal>,
     pub(crate) cache: ReadCache,
     pub(crate) logs: RefCell<BTreeMap<TopicPartition, Log>>,
-    /// Less free space than the reserve: [`Shared::set_full`].
+    /// Whether free disk space is below the reserve. Set with [`Shared::set_full`].
     full: Cell<bool>,
-    /// What appends may take until the free space is looked at again.
+    /// Disk space that appends may use until free space is next sampled.
     pub(crate) disk_room: DiskRoom,
-    /// Logs with enough outstanding to be written.
+    /// Logs with enough unflushed data to need a segment flush.
     pub(crate) behind: RefCell<BTreeSet<TopicPartition>>,
-    /// Logs whose log start has durably moved: segments below it may go.
+    /// Logs whose log start offset has durably advanced, so that the segments below it can be deleted.
     pub(crate) trim_wanted: RefCell<BTreeSet<TopicPartition>>,
     pub(crate) checkpoints: Checkpointer,
     pub(crate) past: Past,
-    /// One for each log whose segments are written at once.
+    /// One permit per concurrent segment flush.
     writers: Semaphore,
     pub(crate) cleaner: Cleaner,
     pub(crate) stopping: Cell<bool>,
@@ -60,7 +59,7 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    /// Takes over what a start has found of its logs, and the old WAL files that hold parts of them.
+    /// Installs the recovered logs. `old` are the previous generations' WAL files, which hold their unflushed extents.
     fn take_logs(self: &Rc<Self>, logs: Vec<(TopicPartition, SeedLog)>, old: &[Rc<WalFile>]) {
         let config = Rc::default();
         for (tp, log) in logs {
@@ -73,7 +72,7 @@ impl Shared {
         }
     }
 
-    /// How much the log needs the background to go on.
+    /// Returns how urgently the WAL needs background work to free its files.
     fn pressure(&self) -> Pressure {
         if self.stopping.get() {
             Pressure::Stopping
@@ -84,8 +83,8 @@ impl Shared {
         }
     }
 
-    /// How a log's segment is written next, which is so much behind. Other logs may wait for their turn, or
-    /// somebody until nothing is written.
+    /// Returns the pacing for a segment flush with a backlog of `behind` bytes. Accounts for other logs that need a
+    /// flush, and disables pacing if a task is waiting for the flush permits.
     pub(crate) fn next_step(&self, behind: u64) -> Step {
         let others = self.behind.borrow().len() as u64 * self.config.write_behind_bytes;
         match self.pressure() {
@@ -96,12 +95,12 @@ impl Shared {
         }
     }
 
-    /// Lets one log's segments be written, when what must be alone has ended.
+    /// Acquires a permit to flush one log's segments, waiting for exclusive operations to finish.
     pub(crate) async fn writer(&self) -> Permit {
         self.writers.acquire(1).await
     }
 
-    /// Waits until no segment is being written, and has none begun meanwhile.
+    /// Waits until no segment flush is running, and blocks new ones while the permit is held.
     pub(crate) async fn no_writers(&self) -> Permit {
         self.writers.acquire(WRITERS as u64).await
     }
@@ -110,7 +109,7 @@ impl Shared {
         self.full.get()
     }
 
-    /// There is a log to be compacted.
+    /// Starts the cleaner task if it is not running yet.
     pub(crate) fn compacts(self: &Rc<Self>) {
         let mut task = self.cleaner.task.borrow_mut();
         if task.is_none() && !self.stopping.get() {
@@ -118,8 +117,8 @@ impl Shared {
         }
     }
 
-    /// Appends are refused, or taken again. Who waits for room to append learns it at once, and
-    /// what was taken before does not wait for a WAL file that may not come.
+    /// Sets whether appends are rejected for lack of disk space. When the disk becomes full, tasks waiting to append
+    /// are woken, and accepted appends stop waiting for a WAL file that may never be created.
     pub(crate) fn set_full(&self, full: bool) {
         self.full.set(full);
         if full {
@@ -128,18 +127,18 @@ impl Shared {
     }
 }
 
-/// How much the write-ahead log needs its files freed.
+/// Urgency of freeing WAL files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pressure {
-    /// There is room.
+    /// The WAL has enough free space.
     Low,
-    /// Three quarters of what appends may take is in use, or they wait for a file already.
+    /// At least 75% of the space available to appends is used, or appends are already waiting for a file.
     High,
-    /// The shard stops: what is left is to be written soon.
+    /// The shard is shutting down, and remaining data should be written promptly.
     Stopping,
 }
 
-/// One shard's storage. Cloning gives another handle.
+/// One shard's storage. Clones are handles to the same storage.
 #[derive(Clone)]
 pub struct Storage {
     shared: Rc<Shared>,
@@ -147,10 +146,11 @@ pub struct Storage {
 }
 
 impl Storage {
-    /// Phase two of a start, on every shard: takes the shard's seed and begins its WAL.
+    /// Starts a shard's storage from its recovered state and opens its WAL. This is the second phase of startup, and
+    /// runs on every shard.
     ///
     /// # Errors
-    /// Failed I/O.
+    /// Fails on an I/O error.
     pub fn start(
         seed: ShardSeed,
         config: &StorageConfig,
@@ -176,7 +176,7 @@ impl Storage {
             seed.staging,
         );
         let wal = wal.await?;
-        // Before anything is served: an empty WAL directory is a new one up to here only.
+        // Record that a WAL exists before serving anything. From now on, an empty WAL directory means data loss.
         if let Some(root) = seed.mark {
             root.store(&config.data_dir).await?;
         }
@@ -217,7 +217,7 @@ impl Storage {
     fn spawn_tasks(&self, remove: Vec<std::path::PathBuf>) {
         let shared = || Rc::clone(&self.shared);
         let mut tasks = self.tasks.borrow_mut();
-        tasks.push(spawn("write-behind", crate::write_behind::run(shared())));
+        tasks.push(spawn("segment-flush", crate::write_behind::run(shared())));
         tasks.push(spawn("retention", crate::background::retain(shared())));
         tasks.push(spawn("disk-watch", crate::background::watch_disk(shared())));
         if !remove.is_empty() {
@@ -229,11 +229,10 @@ impl Storage {
         }
     }
 
-    /// The log of a partition, recovered or new. A new one costs nothing on the disk until its
-    /// segment is first written.
+    /// Opens a partition's log, recovered or new. A new log has no files until its first segment flush.
     ///
     /// # Errors
-    /// [`StorageError::ShuttingDown`].
+    /// Returns [`StorageError::ShuttingDown`] during shutdown.
     pub fn open_log(
         &self,
         tp: TopicPartition,
@@ -255,15 +254,14 @@ impl Storage {
         Ok(log)
     }
 
-    /// The partitions of this shard that the start found a log of.
+    /// Returns the partitions that have a log on this shard, which after startup are the recovered ones.
     #[must_use]
     pub fn recovered_logs(&self) -> Vec<TopicPartition> {
         self.shared.logs.borrow().keys().copied().collect()
     }
 
-    /// Stops a log and removes its files in the background. Call it once the deletion is durable
-    /// in the metadata. Appends and reads that come later fail; when this returns nothing of the
-    /// log is being written any more.
+    /// Closes a log and deletes its files in the background. Call this once the deletion is durable in the metadata.
+    /// Later appends and reads fail, and no write to the log's files is in flight on return.
     pub async fn drop_log(&self, tp: TopicPartition) {
         let Some(log) = self.shared.logs.borrow_mut().remove(&tp) else {
             return;
@@ -284,89 +282,90 @@ impl Storage {
         .detach();
     }
 
-    /// Appends an entry of the cluster's metadata. Shard 0 only.
+    /// Appends a cluster metadata entry. Must be called on shard 0.
     pub fn append_metadata(&self, entry: Bytes) -> Ticket {
-        assert_eq!(self.shared.wal.shard, 0, "metadata lives on shard 0");
+        assert_eq!(self.shared.wal.shard, 0, "metadata must be appended on shard 0");
         self.shared.wal.push_metadata(entry)
     }
 
-    /// The number that the next entry of the metadata will have.
+    /// Returns the number of the next metadata entry.
     #[must_use]
     pub fn metadata_end(&self) -> u64 {
         self.shared.wal.metadata_next()
     }
 
-    /// A ticket that covers the metadata's entries below this number, while they are not durable.
+    /// Returns a WAL sequence number that covers the metadata entries below `end`, or `None` if they are durable.
     #[must_use]
     pub fn ticket_of_metadata(&self, end: u64) -> Option<Ticket> {
         self.shared.wal.ticket_of_metadata(end)
     }
 
-    /// Gives the function that checkpoints call for the metadata as of all entries appended.
-    /// Until it is given, no WAL file with metadata in it is freed.
+    /// Sets the callback that checkpoints use to snapshot the metadata, including all appended entries. Until it is
+    /// set, WAL files that contain metadata are not freed.
     pub fn set_metadata_snapshot(&self, snapshot: Rc<dyn Fn() -> Bytes>) {
         self.shared.checkpoints.metadata.borrow_mut().snapshot = Some(snapshot);
         self.shared.wal.bells.behind.notify_one();
     }
 
-    /// Waits until the commit and all before it are written: what `acks=1` waits for.
+    /// Waits until this WAL batch and all earlier ones survive a process crash, as `acks=1` requires.
     ///
     /// # Errors
-    /// Only when the shard goes down.
+    /// Fails only if the shard shuts down.
     pub fn written(&self, ticket: Ticket) -> Reached {
         self.shared.wal.written(ticket)
     }
 
-    /// Waits until the commit and all before it are durable. What was write-cached is synced now.
+    /// Waits until this WAL batch and all earlier ones are durable, forcing an fsync of write-cached data.
     ///
     /// # Errors
-    /// Only when the shard goes down.
+    /// Fails only if the shard shuts down.
     pub fn durable(&self, ticket: Ticket) -> Reached {
         self.shared.wal.durable(ticket)
     }
 
-    /// When the commit that held the ticket was built, written and durable; of one of long ago
-    /// nothing is known.
+    /// Returns when the WAL batch was built, written and made durable. The times are zero if the batch is no longer in
+    /// the recent history.
     #[must_use]
     pub fn commit_times(&self, ticket: Ticket) -> CommitTimes {
         self.shared.wal.times_of(ticket)
     }
 
-    /// Waits until there is room for appends: the bytes that no commit has taken are below their
-    /// bound. Await it before appending; it returns at once but when the WAL is full or slow. On a
-    /// full disk it does not wait: appends are refused.
+    /// Waits until the queue of appends not yet in a WAL batch is below its limit. Await this before appending; it
+    /// blocks only when the WAL is full or slow. It does not wait on a full disk, because appends are rejected then.
     pub async fn room(&self) {
         self.shared.wal.has_room(|| self.shared.is_full()).await;
     }
 
-    /// Whether [`Self::room`] would return at once.
+    /// Returns whether [`Self::room`] would return immediately.
     #[must_use]
     pub fn has_room(&self) -> bool {
         !self.shared.wal.is_pending_full() || self.shared.is_full()
     }
 
-    /// How often [`Self::room`] had to wait.
+    /// Returns how many times [`Self::room`] had to wait.
     #[must_use]
     pub fn room_waits(&self) -> u64 {
         self.shared.wal.room_waits()
     }
 
-    /// Less free space than the reserve: appends are refused, reads and deletions go on.
+    /// Returns whether free disk space is below the reserve. Appends are then rejected, but reads and deletions
+    /// continue.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.shared.is_full()
     }
 
-    /// Takes a checkpoint now. `false`: appends wait for a WAL file to be freed, which comes first.
+    /// Takes a checkpoint now. Returns `false` without one if appends are waiting for a WAL file to be freed, which has
+    /// priority.
     ///
     /// # Errors
-    /// Failed I/O, or the shard going down.
+    /// Fails on an I/O error or if the shard shuts down.
     pub async fn checkpoint_now(&self) -> Result<bool, StorageError> {
         crate::checkpoint::take::checkpoint(&self.shared, None, false).await
     }
 
-    /// Makes everything durable, writes the segments' tails exactly as far as time allows, takes a
-    /// checkpoint and ends the WAL. Bounded: about a second at worst. Appends fail from its begin.
+    /// Makes all data durable, flushes segments as far as time allows, takes a checkpoint and closes the WAL. Each step
+    /// has a timeout, so this takes about a second at worst. Appends fail once shutdown has begun.
     pub fn shutdown(&self) -> LocalBoxFuture<'_, ()> {
         Box::pin(self.end())
     }
@@ -381,20 +380,20 @@ impl Storage {
         let mut tasks: VecDeque<_> = self.tasks.borrow_mut().drain(..).collect();
         tasks.extend(shared.cleaner.task.borrow_mut().take());
         for task in tasks {
-            // What does not end by itself is cancelled: it leaves nothing half said.
+            // A task that does not finish in time is cancelled, which leaves no inconsistent state.
             drop(timeout(SHUTDOWN_STEP, task).await);
         }
         drop(timeout(SHUTDOWN_STEP, shared.wal.drain()).await);
         let _ = timeout(SHUTDOWN_TAILS, self.write_tails()).await;
         let checkpoint = crate::checkpoint::take::checkpoint(shared, None, false);
         if let Ok(Err(error)) = timeout(SHUTDOWN_STEP, Box::pin(checkpoint)).await {
-            tracing::warn!(%error, "no checkpoint at shutdown: the next start replays more");
+            tracing::warn!(%error, "shutdown checkpoint failed; the next startup will replay more of the WAL");
         }
         let _ = timeout(SHUTDOWN_STEP, shared.wal.shutdown()).await;
         shared.cache.clear();
     }
 
-    /// Closes active segments and writes them to their exact length.
+    /// Closes the active segments and flushes them completely.
     async fn write_tails(&self) {
         let until = now() + SHUTDOWN_TAILS;
         let logs: Vec<_> = self.shared.logs.borrow().values().cloned().collect();
@@ -404,19 +403,19 @@ impl Storage {
             }
             log.close_active();
             if let Err(error) = crate::segment::writer::write_behind(&self.shared, &log).await {
-                tracing::warn!(%error, "a segment's tail stays in the WAL");
+                tracing::warn!(%error, "segment flush at shutdown failed; the data remains in the WAL");
                 break;
             }
         }
     }
 
-    /// Has the tail cache do without so many bytes of its share, which others hold; never without
-    /// more than half of it.
+    /// Reduces the tail cache's budget by `bytes`, which are in use elsewhere. The reduction is capped at half of the
+    /// budget.
     pub fn lend(&self, bytes: usize) {
         self.shared.wal.lend_tail_cache(bytes);
     }
 
-    /// Bytes in the tail cache, the read cache and compaction's map.
+    /// Returns the bytes used by the tail cache, the read cache and the cleaner.
     #[must_use]
     pub fn cached_bytes(&self) -> usize {
         self.shared.wal.cached_bytes()
@@ -424,36 +423,38 @@ impl Storage {
             + self.shared.cleaner.bytes.get()
     }
 
-    /// The most of these: the shard's memory, and commits that the disk has not taken yet.
+    /// Returns the upper bound of [`Self::cached_bytes`]: the shard's memory budget plus the WAL batches not yet
+    /// written.
     #[must_use]
     pub fn cached_bytes_max(&self) -> usize {
         self.shared.config.memory_bytes + self.shared.wal.unwritten_bytes_max()
     }
 
-    /// Appended bytes that no commit has taken yet.
+    /// Returns the appended bytes that are not yet in a WAL batch.
     #[must_use]
     pub fn pending_bytes(&self) -> usize {
         self.shared.wal.pending_bytes()
     }
 
-    /// Where [`Self::room`] begins to wait; who was let in before may go beyond it once.
+    /// Returns the queue size at which [`Self::room`] waits. Callers that were already admitted may exceed it once.
     #[must_use]
     pub fn pending_bytes_max(&self) -> usize {
         self.shared.wal.limits.pending_bytes_max
     }
 
-    /// How much its log needs the background to go on.
+    /// Returns how urgently the WAL needs background work to free its files.
     pub fn pressure(&self) -> Pressure {
         self.shared.pressure()
     }
 
-    /// Whether what waits for no disk is answered from memory that outlives the process.
+    /// Returns whether the shard has a staging ring, so that appends that need no fsync are acknowledged without
+    /// waiting for a disk write.
     #[must_use]
     pub fn is_staged(&self) -> bool {
         self.shared.wal.is_staged()
     }
 
-    /// Asserts what must hold of the shard's storage at any time.
+    /// Asserts the invariants of the shard's WAL and logs.
     pub fn check_invariants(&self) {
         self.shared.wal.check_invariants();
         for log in self.shared.logs.borrow().values() {
@@ -466,13 +467,13 @@ impl std::fmt::Debug for Storage {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Storage")
             .field("wal", &self.shared.wal)
-            .field("has_past", &self.shared.past.is_needed.get())
-            .field("behind", &self.shared.behind.borrow().len())
+            .field("needs_previous_generations", &self.shared.past.is_needed.get())
+            .field("logs_to_flush", &self.shared.behind.borrow().len())
             .finish()
     }
 }
 
-/// Free space of the data directory's file system and of the WAL's, the smaller.
+/// Returns the lesser of the free space on the data directory's and the WAL's file systems.
 pub(crate) async fn free_bytes(config: &StorageConfig) -> Option<u64> {
     let data = dir::free_bytes(&config.data_dir).await.ok()?.0;
     let wal = match &config.wal_dir {

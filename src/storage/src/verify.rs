@@ -1,4 +1,4 @@
-//! Checks every checksum, chain and index of a data directory offline. Alters nothing.
+//! Offline, read-only verification of all checksums, WAL chains and indexes in a data directory.
 #![deny(clippy::indexing_slicing)]
 
 use std::collections::BTreeMap;
@@ -19,42 +19,42 @@ use crate::segment::index::{CHANGED_CHUNK, MemIndex};
 use crate::segment::{aborted_path, index_path, log_path};
 use crate::snapshot;
 
-/// How much of a segment is read at a time.
+/// Size of one segment read.
 const READ_BYTES: usize = 1 << 20;
 
-/// What was checked and what did not hold.
+/// Counts of the verified items, and the problems found.
 #[derive(Debug, Clone, Default)]
 pub struct VerifyReport {
     /// WAL files with a valid header.
     pub wal_files: u64,
-    /// Valid commits in them, from where replay would begin.
+    /// Valid WAL batches from the replay start LSN onwards.
     pub commits: u64,
     /// Segment files read.
     pub segments: u64,
-    /// Record batches in segments, each with its checksum, offset and place checked.
+    /// Record batches in segments whose checksum, offset and position were verified.
     pub batches: u64,
-    /// Index files that fit their segment. One that does not is no damage: it is rebuilt.
+    /// Index files that match their segment. A missing or invalid index loses no data, because it is rebuilt.
     pub indexes: u64,
-    /// Snapshots of logs that hold. One that does not costs nothing: the log is read without it.
+    /// Valid snapshots. An invalid snapshot loses no data, because the log is replayed without it.
     pub snapshots: u64,
-    /// Checkpoint files that count.
+    /// Current checkpoint files.
     pub checkpoints: u64,
-    /// Partitions that checkpoints and WALs name.
+    /// Partitions referenced by checkpoints and WALs.
     pub partitions: u64,
-    /// Damage.
+    /// The corruption found.
     pub problems: Vec<Corrupt>,
 }
 
-/// Reads a whole data directory and alters nothing. No broker may be running on it.
+/// Verifies a data directory without modifying it. No broker may be running on it.
 ///
-/// A torn tail is no damage, nor is an index that is missing. A partition whose topic's directory
-/// is gone is taken for deleted; whoever can read the metadata calls [`verify_known`].
+/// A torn WAL tail or a missing index is not reported. A partition whose topic directory is missing is assumed to be
+/// deleted; callers that can decode the metadata should use [`verify_known`].
 pub async fn verify(dir_path: &Path, wal_dir: Option<&Path>) -> VerifyReport {
     verify_topics(dir_path, wal_dir, None).await
 }
 
-/// The same, by somebody who can read the metadata, and is asked once which topics live: of all their
-/// partitions everything has to be there, and nothing of the others.
+/// Verifies like [`verify`], but calls `known_topics` once to get the existing topics. All files of their partitions
+/// must be present, and other topics are ignored.
 pub async fn verify_known(
     dir_path: &Path,
     wal_dir: Option<&Path>,
@@ -121,7 +121,7 @@ async fn verify_log(dir_path: &Path, tp: TopicPartition, log: SeedLog, report: &
     }
     let ends = log.segments.iter().skip(1).map(|next| next.base);
     for (segment, end) in log.segments.iter().zip(ends.chain([log.end])) {
-        // What lies below the log start may be removed already.
+        // Segments below the log start offset may already be deleted.
         if segment.durable_len == 0 || end <= log.log_start {
             continue;
         }
@@ -153,16 +153,16 @@ async fn verify_log(dir_path: &Path, tp: TopicPartition, log: SeedLog, report: &
     }
 }
 
-/// A segment's bytes from a place on, as far as they were read.
+/// Sliding read buffer over a segment file.
 struct Window<'a> {
     file: &'a File,
     bytes: Vec<u8>,
-    /// What of `bytes` is done with.
+    /// Length of the consumed prefix of `bytes`.
     taken: usize,
     read_upto: u64,
-    /// Beyond it lies what a crash may have torn.
+    /// End of the verified range. Later data may have been torn by a crash.
     durable_len: u64,
-    /// Of a cleaned segment: it knows what cleaning has written.
+    /// Index with chunk checksums, if the segment is compacted.
     index: Option<MemIndex>,
 }
 
@@ -186,7 +186,7 @@ impl<'a> Window<'a> {
         self.taken += count;
     }
 
-    /// Reads on until there are `need` bytes, or all. An error has its position.
+    /// Reads until `need` bytes are buffered or the durable range ends. An error includes its file position.
     async fn fill(&mut self, need: usize) -> Result<(), (u64, String)> {
         while self.bytes().len() < need && self.read_upto < self.durable_len {
             self.bytes.drain(..self.taken);
@@ -199,7 +199,7 @@ impl<'a> Window<'a> {
             let durable = read.get(..read.len().min(rest)).unwrap_or_default();
             if durable.len() < len.min(rest) {
                 let end = at + durable.len() as u64;
-                return Err((end, "the segment ends too early".to_owned()));
+                return Err((end, "segment file is shorter than expected".to_owned()));
             }
             let index = self.index.as_ref();
             if let Some(at) = index.and_then(|index| index.changed_chunk(at, durable)) {
@@ -212,7 +212,7 @@ impl<'a> Window<'a> {
     }
 }
 
-/// The index of a cleaned segment.
+/// Loads the segment's index if the segment is compacted.
 async fn cleaned_index(path: &Path, segment: &SegmentRecord) -> Option<MemIndex> {
     if segment.version == 0 {
         return None;
@@ -221,7 +221,7 @@ async fn cleaned_index(path: &Path, segment: &SegmentRecord) -> Option<MemIndex>
     MemIndex::read(&path, IoClass::Maintenance, segment.base, segment.len).await
 }
 
-/// Walks a segment's batches as far as it is durable.
+/// Verifies the batches in a segment's durable range. Returns their base offsets and positions.
 async fn verify_segment(
     path: &Path,
     segment: &SegmentRecord,
@@ -254,9 +254,9 @@ async fn verify_segment(
         let whole =
             |header: BatchHeader| Some((window.bytes().get(..header.total_bytes())?, header));
         let Some((batch, header)) = header.as_ref().ok().copied().and_then(whole) else {
-            // The last batch of an open segment may lie half in the WAL.
+            // The last batch of an incomplete segment may be only partly flushed.
             if complete || window.bytes().len() >= HEADER_BYTES && header.is_err() {
-                return Err(damaged(position, "no whole batch begins here"));
+                return Err(damaged(position, "invalid or incomplete record batch"));
             }
             break;
         };
@@ -266,17 +266,17 @@ async fn verify_segment(
         if !follows || header.last_offset_delta < 0 {
             return Err(damaged(
                 position,
-                "a batch has another offset than its place says",
+                "record batch has an unexpected base offset",
             ));
         }
         if !crc_is_valid(batch) {
-            return Err(damaged(position, "a batch's checksum is wrong"));
+            return Err(damaged(position, "record batch CRC mismatch"));
         }
         let epoch = log.epochs.at(header.last_offset());
         if epoch.is_some_and(|epoch| epoch != header.partition_leader_epoch) {
             return Err(damaged(
                 position,
-                "a batch has another leader epoch than its log",
+                "record batch leader epoch does not match the log's epoch history",
             ));
         }
         report.batches += 1;
@@ -288,13 +288,12 @@ async fn verify_segment(
     let size = file.size().await.unwrap_or_default();
     file.close().await;
     if complete && size != segment.len {
-        return Err(damaged(size, "a closed segment has another length"));
+        return Err(damaged(size, "size of closed segment does not match the checkpoint"));
     }
     Ok(batches)
 }
 
-/// Whether there is an index. One that is there fits its segment: each entry names a batch where
-/// there is one.
+/// Checks that every index entry points to a batch. Returns whether the index file exists.
 async fn verify_index(
     path: &Path,
     segment: &SegmentRecord,
@@ -312,7 +311,7 @@ async fn verify_index(
         .await
         .map_err(|error| problem(path, error))?;
     let index = MemIndex::decode(&bytes, segment.base, segment.len)
-        .ok_or_else(|| damaged("the index does not hold; it is rebuilt when it is needed"))?;
+        .ok_or_else(|| damaged("index is invalid; it will be rebuilt on demand"))?;
     let fits = index.entries().iter().all(|entry| {
         let offset = segment.base + i64::from(entry.relative);
         let found = batches.binary_search_by_key(&offset, |(offset, _)| *offset);
@@ -324,6 +323,6 @@ async fn verify_index(
     if fits {
         Ok(true)
     } else {
-        Err(damaged("the index names a batch where there is none"))
+        Err(damaged("index entry does not point to a record batch"))
     }
 }

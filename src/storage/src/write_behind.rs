@@ -1,8 +1,8 @@
-//! The task that frees the WAL: writes large outstanding parts of logs to their segments, carries
-//! the small ones to the WAL's head, takes checkpoints, and so gives files back to the ring.
+//! The segment flush task, which frees WAL space. It flushes large unflushed ranges to their segments, relocates small
+//! ones to the head of the WAL, takes checkpoints, and returns files to the ring.
 //!
-//! One task a shard, one thing at a time, but for the segments of different logs, of which four are
-//! written at once. A failed write or sync ends the process, as in the WAL.
+//! Each shard has one such task. It works sequentially, except that it flushes up to four logs concurrently. As in the
+//! WAL, a failed write or fsync terminates the process, unless the cause is a write to a full disk.
 
 mod past;
 
@@ -27,33 +27,33 @@ use crate::wal::format::ENTRY_HEADER_BYTES;
 use crate::wal::gather::{CarryGroup, CarryItem, Span};
 use crate::wal::ring::{FREE_FROM_PERCENT, FREEING_PART, HURRY_FROM_PERCENT};
 
-/// The most that carried runs are joined to.
+/// Maximum size to which relocated extents are merged.
 const CARRY_BYTES_MAX: u64 = 64 << 10;
-/// How much is handed to the WAL for carrying before it is waited for: it is memory.
+/// Bytes of relocations queued before waiting for them to be durable, which bounds their memory.
 const CARRY_ROUND_BYTES: u64 = 4 << 20;
 
-/// How many logs are written at once: one waits for its sync while others copy and write.
+/// Number of logs flushed concurrently, so that one can wait for its fsync while others copy and write.
 pub(crate) const WRITERS: usize = 4;
 
-/// How long the disk is left alone when it had no room.
+/// Delay before retrying after the disk was full.
 const NO_SPACE_PAUSE: Duration = Duration::from_millis(500);
 
-/// Runs until the shard stops. On a disk without room it waits for some: what it has to write is
-/// in the WAL, which frees nothing meanwhile, and appends are refused.
+/// Runs the segment flush task until shutdown. On a full disk it waits for space: the data stays in the WAL, no WAL
+/// file is freed, and appends are rejected.
 pub(crate) async fn run(shared: Rc<Shared>) {
     loop {
         match work(&shared).await {
             Ok(()) | Err(StorageError::ShuttingDown) => return,
             Err(error) if error.is_no_space() => {
                 if !shared.is_full() {
-                    tracing::warn!(%error, "no room for what the WAL holds");
+                    tracing::warn!(%error, "not enough disk space to flush WAL data to segments; rejecting produce requests");
                 }
                 shared.set_full(true);
                 if !crate::background::pause(&shared, NO_SPACE_PAUSE).await {
                     return;
                 }
             }
-            Err(error) => fatal(&format!("write-behind cannot go on: {error}")),
+            Err(error) => fatal(&format!("segment flush failed: {error}")),
         }
     }
 }
@@ -90,11 +90,11 @@ async fn work(shared: &Rc<Shared>) -> Result<(), StorageError> {
     Ok(())
 }
 
-/// A log that is out of service is left alone; what else goes wrong is the disk.
+/// Logs and ignores the error of an offline log. Other errors are disk failures and are returned.
 fn tolerate<T: Default>(result: Result<T, StorageError>) -> Result<T, StorageError> {
     match result {
         Err(StorageError::OutOfService(damage)) => {
-            tracing::error!(%damage, "left out of write-behind");
+            tracing::error!(%damage, "skipping segment flush of corrupt log");
             Ok(T::default())
         }
         other => other,
@@ -106,8 +106,8 @@ async fn write_log(shared: &Rc<Shared>, log: &Log) -> Result<u64, StorageError> 
     tolerate(write_behind(shared, log).await)
 }
 
-/// Writes the logs with much outstanding, as many as there are now: others wait for this task, too. One that
-/// was written since it was named has little.
+/// Flushes the logs that have much unflushed data. Handles at most the number queued now, so that other work is not
+/// starved, and skips logs flushed since they were queued.
 async fn write_large(shared: &Rc<Shared>) -> Result<(), StorageError> {
     let mut left = shared.behind.borrow().len();
     let next = |busy: &BTreeSet<TopicPartition>| {
@@ -125,9 +125,9 @@ async fn write_large(shared: &Rc<Shared>) -> Result<(), StorageError> {
     write_logs(shared, next, failed).await
 }
 
-/// Writes the logs that `next` names, none of those that it is told are being written; so many at
-/// once as there may be. What `failed` is told of is still to be written. The first failure is
-/// returned when all that was begun has ended.
+/// Flushes the logs that `next` returns, up to [`WRITERS`] at a time. `next` receives the logs being flushed and must
+/// not return one of them. `failed` is called for each log whose flush failed. Returns the first error after all
+/// started flushes have finished.
 async fn write_logs(
     shared: &Rc<Shared>,
     mut next: impl FnMut(&BTreeSet<TopicPartition>) -> Option<TopicPartition>,
@@ -155,7 +155,7 @@ async fn write_logs(
     }
 }
 
-/// Removes the segments below log starts that have become durable.
+/// Deletes the segments below log start offsets that have become durable.
 async fn trim(shared: &Rc<Shared>) -> Result<(), StorageError> {
     let wanted = std::mem::take(&mut *shared.trim_wanted.borrow_mut());
     for tp in wanted {
@@ -169,8 +169,8 @@ async fn trim(shared: &Rc<Shared>) -> Result<(), StorageError> {
     Ok(())
 }
 
-/// Frees the oldest WAL file: nothing of it is needed once this checkpoint is durable. `false`:
-/// not yet.
+/// Frees the oldest WAL file by moving its live data and taking a checkpoint. Returns `false` if the file cannot be
+/// freed yet.
 async fn free(shared: &Rc<Shared>, oldest: &Rc<WalFile>) -> Result<bool, StorageError> {
     if !shared.wal.settle(oldest) {
         return Ok(false);
@@ -202,17 +202,18 @@ fn needs(logs: &[Log], is_old: impl Fn(&WalFile) -> bool) -> bool {
         .any(|log| !log.is_dropped() && log.health().is_ok() && log.has_runs_in(&is_old))
 }
 
-/// Writes or carries what only these files have. Large parts are written to their segments, small
-/// ones carried, but no more of these than what freeing may take of the ring: logs beyond that
-/// have their segments closed and completed, or `and_no_more` leaves them for another time once
-/// something was carried. So each call clears something.
+/// Flushes or relocates the extents that exist only in the WAL files matching `is_old`.
+///
+/// Large ranges are flushed to their segments and small ones are relocated, up to the WAL space reserved for that.
+/// Beyond that limit, logs have their active segment closed and flushed, or with `and_no_more` are left for a later
+/// call once something was relocated. Every call therefore makes progress.
 async fn clear(
     shared: &Rc<Shared>,
     logs: &[Log],
     and_no_more: bool,
     is_old: impl Fn(&WalFile) -> bool,
 ) -> Result<(), StorageError> {
-    // If freeing has eaten into its reserve, it carries only what it cannot write.
+    // If the reserved WAL files are already in use, relocate only what cannot be flushed.
     let carry_max = match shared.wal.has_reserve() {
         true => shared.wal.file_bytes() / FREEING_PART,
         false => 0,
@@ -231,7 +232,8 @@ async fn clear(
             continue;
         }
         if carried >= carry_max {
-            // Where nothing may be carried, it would be left for ever.
+            // Stop only after some progress. With a relocation limit of zero, the log would otherwise be skipped
+            // forever.
             if and_no_more && carried > 0 {
                 break;
             }
@@ -257,8 +259,8 @@ async fn clear(
     Ok(())
 }
 
-/// Runs to be carried, handed over together: one by one, as they come from the disk, each would
-/// make a commit of its own, and its block many times what the ring keeps for carrying.
+/// Relocations that are queued together. Queued one by one as they are read, each would get its own WAL batch and
+/// block, using many times the space reserved for relocation.
 #[derive(Default)]
 struct Round {
     group: Rc<CarryGroup>,
@@ -273,7 +275,7 @@ impl Round {
     }
 }
 
-/// The runs as one, to be logged again.
+/// Merges contiguous extents into one relocation.
 async fn carry_item(
     log: &Log,
     runs: &[Run],

@@ -1,8 +1,8 @@
-//! The API table: which APIs and versions are advertised and served, and which of them are
-//! flexible (compact lengths and tagged fields). The table also makes [`Request`] and [`Response`].
+//! The API table: the APIs and versions that the broker advertises and supports, and which versions are flexible
+//! (compact lengths and tagged fields). [`Request`] and [`Response`] are generated from the table.
 //!
-//! A version is advertised when it works here, the codec encodes it, and a Kafka 4.3.0 broker
-//! advertises it by default. Nothing here knows what an API does.
+//! A version is advertised if Tailwater implements it, the `kafka-protocol` crate can encode it, and Kafka 4.3.0
+//! advertises it by default. This module does not depend on the semantics of any API.
 
 use bytes::Bytes;
 
@@ -10,7 +10,7 @@ use crate::{
     Encoded, RequestHeader, WireError, markers, messages as m, offsets, request, response,
 };
 
-/// The versions `min..=max` of an API.
+/// An inclusive range of API versions, `min..=max`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Versions {
     /// The lowest version.
@@ -20,39 +20,39 @@ pub struct Versions {
 }
 
 impl Versions {
-    /// Whether `version` is one of these.
+    /// Returns whether `version` is in the range.
     pub const fn contains(self, version: i16) -> bool {
         self.min <= version && version <= self.max
     }
 
-    /// Each version, lowest first.
+    /// Iterates over the versions in ascending order.
     pub fn iter(self) -> impl Iterator<Item = i16> {
         self.min..=self.max
     }
 }
 
-/// One row of the table.
+/// One API's row in the API table.
 #[derive(Debug, Clone, Copy)]
 pub struct Api {
-    /// Which API.
+    /// The API key.
     pub key: ApiKey,
-    /// What ApiVersions tells clients.
+    /// The versions listed in ApiVersions responses.
     pub advertised: Versions,
-    /// What is decoded. Differs from `advertised` only for Produce: librdkafka takes a minimum
-    /// above 0 for a broken broker, so 0-2 are advertised, and refused as a 4.3.0 broker does.
+    /// The versions that the broker decodes. Differs from `advertised` only for Produce: librdkafka misbehaves if the
+    /// advertised minimum is above 0, so versions 0-2 are advertised but rejected, as in Kafka 4.3.0.
     pub served: Versions,
     /// The first version whose messages have compact lengths and tagged fields.
     pub flexible_from: i16,
 }
 
-/// What a row says, or else what is usual.
+/// Expands to the first argument: a table row's override if there is one, otherwise the default.
 macro_rules! given_or_default {
     ($said:expr $(, $usual:expr)?) => {
         $said
     };
 }
 
-/// Sets an answer's throttle time, unless its API has none.
+/// Sets a response's throttle time, unless the API has no such field.
 macro_rules! throttle {
     ($answer:ident, $ms:ident) => {
         $answer.throttle_time_ms = $ms
@@ -62,14 +62,15 @@ macro_rules! throttle {
     };
 }
 
-/// A row: name, messages, key and versions. kafka-protocol reads and writes the messages, unless the row says who does.
+/// Generates the API types. Each row gives the name, message types, key and versions. The `kafka-protocol` crate
+/// decodes and encodes the messages unless the row names a custom function.
 macro_rules! api_table {
     ($(
         $name:ident($request:ident, $response:ident) = $key:literal: $min:literal-$max:literal,
         flexible from $flexible:literal $(, served from $served:literal)?
         $(, read by $read:expr)? $(, written by $write:expr)? $(, measured by $measure:expr)? $(, throttled $never:tt)?;
     )*) => {
-        /// The APIs that this broker serves, by Kafka's names.
+        /// The APIs that this broker supports, named as in Kafka.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[repr(i16)]
         pub enum ApiKey {
@@ -80,10 +81,10 @@ macro_rules! api_table {
         }
 
         impl ApiKey {
-            /// Every API of the table, by ascending key.
+            /// All supported APIs, in ascending key order.
             pub const ALL: &[ApiKey] = &[$(ApiKey::$name),*];
 
-            /// The API with this key, if it is served.
+            /// Returns the API with this key, or `None` if it is not supported.
             pub const fn from_key(key: i16) -> Option<ApiKey> {
                 match key {
                     $($key => Some(ApiKey::$name),)*
@@ -91,14 +92,14 @@ macro_rules! api_table {
                 }
             }
 
-            /// Kafka's name of the API.
+            /// Returns the API's name in the Kafka protocol.
             pub const fn name(self) -> &'static str {
                 match self {
                     $(ApiKey::$name => stringify!($name),)*
                 }
             }
 
-            /// The API's row of the table.
+            /// Returns the API's row in the API table.
             pub const fn row(self) -> Api {
                 match self {
                     $(ApiKey::$name => Api {
@@ -111,18 +112,18 @@ macro_rules! api_table {
             }
         }
 
-        /// One request, of any API that is served.
+        /// A decoded request of any supported API.
         #[derive(Debug, Clone, PartialEq)]
-        #[allow(missing_docs, reason = "each variant is the API of its name")]
+        #[allow(missing_docs, reason = "variants are named after their API")]
         pub enum Request {
             $($name(m::$request),)*
-            /// ApiVersions in a version that is not served: to be answered with
+            /// An ApiVersions request with an unsupported version. Respond with
             /// [`api_versions::unsupported_response`](crate::api_versions::unsupported_response).
             UnsupportedApiVersions,
         }
 
         impl Request {
-            /// Decodes a body of a version that is served.
+            /// Decodes a request body. The header's version must be supported.
             pub(crate) fn read(header: &RequestHeader, body: Bytes) -> Result<Request, WireError> {
                 Ok(match header.api {
                     $(ApiKey::$name => Request::$name(given_or_default!($($read,)? request::by_codec)(header, body)?),)*
@@ -130,22 +131,22 @@ macro_rules! api_table {
             }
         }
 
-        /// One answer, of any API that is served.
+        /// A response of any supported API.
         #[derive(Debug, Clone, PartialEq)]
-        #[allow(missing_docs, reason = "each variant is the API of its name")]
+        #[allow(missing_docs, reason = "variants are named after their API")]
         pub enum Response {
             $($name(m::$response),)*
         }
 
         impl Response {
-            /// The API that this answers.
+            /// Returns the API that this response belongs to.
             pub fn api(&self) -> ApiKey {
                 match self {
                     $(Response::$name(_) => ApiKey::$name,)*
                 }
             }
 
-            /// Tells its client for how long it is held up: a version that has no place for that leaves it out.
+            /// Sets the response's `throttle_time_ms`. Versions without that field omit it.
             pub fn throttle(&mut self, throttle_time_ms: i32) {
                 match self {
                     $(Response::$name(answer) => throttle!(answer, throttle_time_ms $(, $never)?),)*
@@ -159,7 +160,7 @@ macro_rules! api_table {
                 }
             }
 
-            /// Encodes an answer that fits its version.
+            /// Encodes a response that has already been downgraded to the request's version.
             pub(crate) fn write(self, header: &RequestHeader) -> Result<Encoded, WireError> {
                 match self {
                     $(Response::$name(answer) => given_or_default!($($write,)? response::by_codec)(answer, header),)*
@@ -233,18 +234,18 @@ api_table! {
 }
 
 impl ApiKey {
-    /// The key on the wire.
+    /// Returns the numeric API key used on the wire.
     pub const fn key(self) -> i16 {
         self as i16
     }
 
-    /// Whether messages of this version have compact lengths and tagged fields.
+    /// Returns whether messages of this version have compact lengths and tagged fields.
     pub const fn is_flexible(self, version: i16) -> bool {
         version >= self.row().flexible_from
     }
 
-    /// Whether the answer's header has tagged fields. ApiVersions never does: a client must be
-    /// able to read the answer before it knows which versions the broker has.
+    /// Returns whether the response header has tagged fields. An ApiVersions response header never does, because a
+    /// client must parse it before knowing which versions the broker supports.
     pub const fn response_header_is_flexible(self, version: i16) -> bool {
         self.is_flexible(version) && !matches!(self, ApiKey::ApiVersions)
     }
@@ -262,7 +263,7 @@ impl TryFrom<i16> for ApiKey {
 mod tests {
     use super::*;
 
-    /// What a running Kafka 4.3.0 broker advertises by default.
+    /// The (API key, minimum version, maximum version) that Kafka 4.3.0 advertises by default.
     const KAFKA: &[(i16, i16, i16)] = &[
         (0, 0, 13),
         (1, 4, 18),
@@ -357,7 +358,7 @@ mod tests {
         for api in ApiKey::ALL {
             let codec = kafka_protocol::messages::ApiKey::try_from(api.key()).unwrap();
             let (served, known) = (api.row().served, codec.valid_versions());
-            // Decoded here: see `markers`.
+            // `kafka-protocol` lacks WriteTxnMarkers v2, so the `markers` module decodes that API.
             let is_ours = *api == ApiKey::WriteTxnMarkers;
             assert!(is_ours || (known.min <= served.min && served.max <= known.max));
             for version in served.iter() {

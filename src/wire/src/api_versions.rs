@@ -1,8 +1,8 @@
-//! What ApiVersions answers: the API table.
+//! ApiVersions responses, built from the API table.
 //!
-//! As a 4.3.0 broker: a version that is not served is answered in version 0 with
-//! UNSUPPORTED_VERSION and the versions of ApiVersions itself (KIP-511). Features and
-//! the check of the client's software name are the handler's.
+//! As in Kafka 4.3.0, a request with an unsupported version gets a version 0 response with UNSUPPORTED_VERSION and the
+//! supported versions of ApiVersions itself (KIP-511). The request handler adds features and validates the client
+//! software name.
 
 use kafka_protocol::messages::api_versions_response::{ApiVersion, ApiVersionsResponse};
 
@@ -10,16 +10,16 @@ use crate::api::ApiKey;
 use crate::header::RequestHeader;
 use crate::{Encoded, Response, encode_response};
 
-/// Kafka's UNSUPPORTED_VERSION. It is here because the wire answers an unknown version of
-/// ApiVersions by itself; all other error codes are the broker's.
+/// Kafka's UNSUPPORTED_VERSION error code. Defined here because this crate builds the response to an unsupported
+/// ApiVersions version; the broker crate defines all other error codes.
 pub const UNSUPPORTED_VERSION: i16 = 35;
 
-/// The answer to ApiVersions: every row of the table.
+/// Returns an ApiVersions response that lists every API in the API table.
 pub fn response() -> ApiVersionsResponse {
     ApiVersionsResponse::default().with_api_keys(ApiKey::ALL.iter().copied().map(entry).collect())
 }
 
-/// The answer to ApiVersions in a version that is not served.
+/// Encodes the response to an ApiVersions request with an unsupported version.
 pub fn unsupported_response(header: &RequestHeader) -> Encoded {
     let response = ApiVersionsResponse::default()
         .with_error_code(UNSUPPORTED_VERSION)

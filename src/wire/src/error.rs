@@ -1,25 +1,25 @@
-//! What can be wrong with bytes on the wire, and with an answer that is to become such bytes.
+//! Errors from decoding and encoding protocol messages.
 //!
-//! Kafka answers a request that it cannot read by closing the connection, so nearly every variant
-//! ends in that; [`WireError`] carries the facts for the one debug line that says why.
+//! Kafka closes the connection when it cannot parse a request, and so does Tailwater for nearly every variant.
+//! [`WireError`] carries the details for the debug log line that gives the reason.
 
 use crate::api::ApiKey;
 
-/// Why a frame was refused, or an answer could not be encoded.
+/// The reason that a frame was rejected or a response could not be encoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
-    /// The length before a frame is zero or negative.
-    #[error("a frame's length must be positive, not {got}")]
+    /// The frame's length prefix is zero or negative.
+    #[error("invalid frame length {got}: must be positive")]
     FrameLengthNotPositive {
-        /// The length as read.
+        /// The length received.
         got: i32,
     },
-    /// The length before a frame exceeds `socket.request.max.bytes`.
+    /// The frame's length prefix exceeds `socket.request.max.bytes`.
     #[error("a frame of {got} bytes exceeds socket.request.max.bytes = {limit}")]
     FrameTooLarge {
-        /// The length as read.
+        /// The length received, in bytes.
         got: usize,
-        /// The most that is accepted.
+        /// The maximum accepted length, in bytes.
         limit: usize,
     },
     /// Handling the request would take more memory than one request may use.
@@ -32,86 +32,85 @@ pub enum WireError {
         /// The limit in bytes.
         limit: usize,
     },
-    /// An API that is not served.
+    /// The API key is not supported.
     #[error("unknown API key {api_key}")]
     UnknownApi {
-        /// The key as read.
+        /// The API key received.
         api_key: i16,
     },
-    /// A version that is not served (for ApiVersions this is answered, see
-    /// [`Request::UnsupportedApiVersions`](crate::Request::UnsupportedApiVersions)).
-    #[error("{api:?} version {version} is not served")]
+    /// The API version is not supported. ApiVersions gets an error response instead; see
+    /// [`Request::UnsupportedApiVersions`](crate::Request::UnsupportedApiVersions).
+    #[error("{api:?} version {version} is not supported")]
     UnsupportedVersion {
-        /// The API asked for.
+        /// The request's API.
         api: ApiKey,
-        /// The version as read.
+        /// The version received.
         version: i16,
     },
-    /// The bytes do not have the shape of the message that they claim to be.
-    #[error("malformed at byte {at}: {problem}")]
+    /// The bytes do not match the schema of the message's API and version.
+    #[error("malformed message at byte {at}: {problem}")]
     Malformed {
-        /// Where, counted from the start of the part being read (the frame for a header, the body
-        /// for a body).
+        /// The byte position of the error, relative to the frame for a header and to the body for a body.
         at: usize,
-        /// What is wrong there.
+        /// The kind of malformation.
         problem: Problem,
     },
-    /// The codec refused a body that the skim had let pass.
-    #[error("{api:?} version {version}: {reason}")]
+    /// The `kafka-protocol` crate rejected a body that passed prevalidation.
+    #[error("cannot decode {api:?} version {version}: {reason}")]
     Decode {
-        /// The API asked for.
+        /// The message's API.
         api: ApiKey,
-        /// Its version.
+        /// The message's API version.
         version: i16,
-        /// The codec's words.
+        /// The error message from `kafka-protocol`.
         reason: String,
     },
-    /// An answer cannot be expressed in the version asked for: a mistake of ours.
-    #[error("{api:?} version {version} cannot carry this answer: {reason}")]
+    /// A response cannot be encoded in the requested version. Indicates a bug in the broker.
+    #[error("cannot encode {api:?} version {version} response: {reason}")]
     Encode {
-        /// The API answered.
+        /// The response's API.
         api: ApiKey,
-        /// The version asked for.
+        /// The requested API version.
         version: i16,
-        /// What does not fit.
+        /// The encoder's error message.
         reason: String,
     },
 }
 
-/// What is wrong with the bytes at one place.
+/// The reason that a message is malformed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Problem {
-    /// The bytes end too early.
-    #[error("{needed} bytes needed, {remaining} left")]
+    /// The message ends in the middle of a field.
+    #[error("truncated field: {needed} bytes needed, {remaining} remaining")]
     Truncated {
-        /// Bytes that the field needs.
+        /// The size of the field, in bytes.
         needed: usize,
-        /// Bytes that are left.
+        /// The number of bytes left in the message.
         remaining: usize,
     },
-    /// Null where the protocol knows no null.
-    #[error("null in a field that cannot be null")]
+    /// A non-nullable field is null.
+    #[error("null in a non-nullable field")]
     UnexpectedNull,
-    /// More elements are announced than can fit into what remains.
-    #[error("{count} elements of at least {least_bytes} bytes do not fit into {remaining}")]
+    /// An array declares more elements than can fit in the rest of the message.
+    #[error("{count} elements of at least {least_bytes} bytes each exceed the remaining {remaining} bytes")]
     CountTooLarge {
-        /// Announced elements.
+        /// The declared number of elements.
         count: usize,
-        /// The least that one of them takes.
+        /// The minimum encoded size of one element, in bytes.
         least_bytes: usize,
-        /// Bytes that are left.
+        /// The number of bytes left in the message.
         remaining: usize,
     },
     /// A string longer than the 32,767 bytes that the protocol allows.
-    #[error("a string of {0} bytes exceeds 32767")]
+    #[error("a string of {0} bytes exceeds the limit of 32767 bytes")]
     StringTooLong(usize),
     /// A variable-length integer of more than five bytes.
     #[error("a variable-length integer exceeds five bytes")]
     VarintTooLong,
-    /// The message would take far more memory than its bytes.
-    #[error("would decode into more than {limit} bytes")]
+    /// The decoded message would use far more memory than its encoded size.
+    #[error("decoding would allocate more than {limit} bytes")]
     DecodedTooLarge {
-        /// The most that a message of this size may take.
+        /// The decoded-size limit for a message of this length, in bytes.
         limit: usize,
     },
 }

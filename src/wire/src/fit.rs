@@ -1,18 +1,18 @@
-//! Answers cut to what their version can carry.
+//! Downgrades a response by clearing the fields that the request's version lacks.
 //!
-//! The codec refuses an answer with a field set that its version does not have. Handlers fill in
-//! what they know, whatever the version; what a version lacks is taken out here, in one place. The
-//! codec leaves out all other newer fields by itself.
+//! The `kafka-protocol` crate fails to encode a response if certain fields are set in a version that lacks them.
+//! Handlers fill in every field regardless of version, and those fields are reset here, in one place. `kafka-protocol`
+//! omits all other newer fields itself.
 
 use kafka_protocol::messages::{DescribeClusterResponse, MetadataResponse};
 use kafka_protocol::protocol::StrBytes;
 
 use crate::Response;
 
-/// "Not asked for", in the bit fields of authorized operations.
+/// The value of an authorized-operations bit field that the client did not request.
 const OPERATIONS_UNKNOWN: i32 = i32::MIN;
 
-/// The answer without what `version` cannot carry.
+/// Returns the response with the fields that `version` lacks reset to their defaults.
 pub(crate) fn fit(version: i16, mut response: Response) -> Response {
     match &mut response {
         Response::ListOffsets(response) if version < 4 => {
@@ -39,20 +39,20 @@ pub(crate) fn fit(version: i16, mut response: Response) -> Response {
     response
 }
 
-/// As [`fit`], for the answers about groups.
+/// Does the work of [`fit`] for the consumer group APIs.
 fn fit_groups(version: i16, response: &mut Response) {
     match response {
         Response::JoinGroup(response) => {
             if version < 9 {
                 response.skip_assignment = false;
             }
-            // Before 7 the name cannot be null.
+            // The protocol name is not nullable before version 7.
             if version < 7 && response.protocol_name.is_none() {
                 response.protocol_name = Some(StrBytes::new());
             }
         }
         Response::LeaveGroup(response) if version < 3 => {
-            // There is one member, and its error is the answer's.
+            // These versions have a single member, whose error becomes the top-level error.
             let error = response.members.drain(..).map(|member| member.error_code);
             let error = error.fold(
                 response.error_code,

@@ -1,12 +1,12 @@
-//! Frames: a length of four bytes, then as many bytes. Who reads them, and into what memory, is
-//! the server's business.
+//! Protocol framing: a four-byte length prefix followed by that many bytes. The server crate does the reading and
+//! buffering.
 
 use crate::error::WireError;
 
-/// Bytes of the length before each frame.
+/// The size of a frame's length prefix, in bytes.
 pub const LENGTH_BYTES: usize = 4;
 
-/// A frame's length from the four bytes before it: positive and at most `request_bytes_max`.
+/// Parses a frame's length prefix. The length must be positive and at most `request_bytes_max`.
 pub fn parse_length(
     prefix: [u8; LENGTH_BYTES],
     request_bytes_max: usize,
@@ -38,7 +38,7 @@ mod tests {
             limit: 100,
         };
         assert_eq!(parse_length(101_i32.to_be_bytes(), 100), Err(error));
-        // What a TLS client says first.
+        // The first bytes of a TLS ClientHello.
         assert!(parse_length([0x16, 3, 1, 2], 100 << 20).is_err());
     }
 }

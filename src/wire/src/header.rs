@@ -1,4 +1,4 @@
-//! The header before each request and each answer.
+//! Request and response headers.
 
 use bytes::{BufMut, BytesMut};
 
@@ -6,33 +6,33 @@ use crate::api::ApiKey;
 use crate::error::WireError;
 use crate::primitives::{Lengths, Reader};
 
-/// What an answer needs to know of its request.
+/// The request header fields that are needed to encode the response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RequestHeader {
-    /// The API asked for.
+    /// The request's API.
     pub api: ApiKey,
-    /// Its version: always one that is served, except for ApiVersions, where any may stand here.
+    /// The API version. Always a supported version, except for ApiVersions, where it can be any value.
     pub version: i16,
-    /// The client's number for the request, returned in the answer.
+    /// The client's correlation ID, echoed in the response.
     pub correlation_id: i32,
 }
 
-/// A frame after its header was read.
+/// A request frame whose header has been decoded.
 #[derive(Debug, Clone)]
 pub struct RequestFrame<'a> {
-    /// What the answer needs.
+    /// The decoded request header.
     pub header: RequestHeader,
-    /// The client's name for itself, as it came: it may be no UTF-8.
+    /// The raw client ID, which may be invalid UTF-8.
     pub client_id: Option<&'a [u8]>,
-    /// Where in the frame the body begins.
+    /// The byte position of the body in the frame.
     pub body_at: usize,
 }
 
 impl<'a> RequestFrame<'a> {
-    /// Reads the header of a frame.
+    /// Decodes the header of a request frame.
     ///
-    /// An unknown API or version is an error (Kafka closes the connection), except for a version
-    /// of ApiVersions that is not served: that is to be answered.
+    /// An unknown API or unsupported version is an error (Kafka closes the connection). The exception is an unsupported
+    /// version of ApiVersions, which must get a response.
     #[inline]
     pub fn decode(frame: &'a [u8]) -> Result<Self, WireError> {
         // The header allocates nothing; the limit caps the number of its tagged fields.
@@ -43,7 +43,7 @@ impl<'a> RequestFrame<'a> {
         if !api.row().served.contains(version) && api != ApiKey::ApiVersions {
             return Err(WireError::UnsupportedVersion { api, version });
         }
-        // Of a 16-bit length in every version of the header.
+        // The client ID has a 16-bit length in every header version, including the flexible one.
         let client_id = reader.nullable_str_bytes(Lengths::Fixed)?;
         if api.is_flexible(version) {
             reader.tagged(|_, _| Ok(false))?;
@@ -61,9 +61,9 @@ impl<'a> RequestFrame<'a> {
 }
 
 impl RequestHeader {
-    /// Begins the answer: four zeros for a length yet to be set, and the header.
+    /// Writes a zero placeholder for the length prefix, followed by the response header.
     pub(crate) fn begin_answer(&self, buffer: &mut BytesMut) {
-        // One write for two fields: the length is the upper half.
+        // Write both fields at once: the upper 32 bits are the length placeholder.
         buffer.put_u64(self.correlation_id.cast_unsigned().into());
         if self.api.response_header_is_flexible(self.version) {
             buffer.put_u8(0);
@@ -160,7 +160,7 @@ mod tests {
                 (ApiKey::ApiVersions, version)
             );
         }
-        // Its header is read by the rules of the newest version: as a broker, which closes here.
+        // An unknown version's header is parsed as a flexible one. Kafka also closes the connection on this input.
         assert!(RequestFrame::decode(&frame(18, 9, b"\xff\xff")).is_err());
     }
 

@@ -1,18 +1,17 @@
-//! Kafka's wire protocol: frames, the API table, requests decoded, answers encoded.
+//! The Kafka wire protocol: framing, the API table, request decoding and response encoding.
 //!
-//! Owns the bytes between a socket and a handler. Must not know what an API does, which topics
-//! exist or what an error code means: it carries `i16`s. No I/O, no clock, no state.
+//! This crate converts between socket bytes and the messages that handlers use. It must not depend on API semantics, on
+//! which topics exist, or on the meaning of error codes (they are plain `i16`s). It has no I/O, clock or state.
 //!
-//! The way of a request: [`frame::parse_length`] checks a frame's length, [`RequestFrame::decode`]
-//! reads the header, [`Request::decode`] skims the body (so that nothing is allocated on a claim alone) and
-//! decodes it; a handler makes a [`Response`], and [`encode_response`] turns it into pieces for one
-//! vectored write.
+//! Request path: [`frame::parse_length`] checks the frame length, [`RequestFrame::decode`] decodes the header, and
+//! [`Request::decode`] prevalidates the body (so that an unchecked count never causes an allocation) and decodes it. A
+//! handler builds a [`Response`], and [`encode_response`] turns it into buffers for one vectored write.
 //!
-//! Invariants: decoding allocates at most [`skim::decoded_bytes_max`] of a body's length; record
-//! bytes are never copied, neither on the way in nor on the way out.
+//! Invariants: decoding allocates at most [`skim::decoded_bytes_max`] of the body's length. Record bytes are never
+//! copied, in requests or in responses.
 //!
-//! Where Kafka's own reader is lenient, so is this one (bytes after a message, negative lengths for
-//! null, invalid UTF-8): an answer, not a closed connection, is what a 4.3.0 broker gives.
+//! The decoder tolerates the same irregularities as Kafka's (trailing bytes, any negative length as null, invalid
+//! UTF-8), because Kafka 4.3.0 responds to such requests instead of closing the connection.
 
 #![deny(clippy::indexing_slicing)]
 #![cfg_attr(test, allow(clippy::indexing_slicing, clippy::unwrap_used))]
@@ -44,8 +43,8 @@ pub use response::{Encoded, MeasuredResponse, encode_response};
 
 pub use kafka_protocol::protocol::StrBytes;
 
-/// The messages of all APIs: ours where there are any, else kafka-protocol's (whose structs are
-/// non-exhaustive: build them from `default()` with `with_*`).
+/// The message types of all APIs: this crate's own where they exist, otherwise those of `kafka-protocol`. The latter
+/// are non-exhaustive; build them with `default()` and `with_*`.
 pub mod messages {
     pub use kafka_protocol::messages::*;
 

@@ -1,4 +1,4 @@
-//! WriteTxnMarkers: kafka-protocol lacks version 2, which says what kind of client the transaction is of.
+//! WriteTxnMarkers decoding. The `kafka-protocol` crate lacks version 2, which adds the transaction version.
 
 use bytes::Bytes;
 
@@ -10,41 +10,41 @@ use crate::response::{self, Encoded};
 use crate::skim;
 use kafka_protocol::protocol::StrBytes;
 
-/// The first version that tells the client's `transaction.version`.
+/// The first WriteTxnMarkers version that includes the client's `transaction.version`.
 const VERSION_FROM: i16 = 2;
 
-/// Ends of transactions to be written, versions 1 and 2.
+/// A WriteTxnMarkers request, versions 1 and 2.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct WriteTxnMarkersRequest {
-    /// In the order of the request.
+    /// The markers to write, in request order.
     pub markers: Vec<TxnMarker>,
 }
 
-/// The end of one producer's transaction.
+/// The commit or abort marker for one producer's transaction.
 #[derive(Debug, Clone, PartialEq)]
 pub struct TxnMarker {
-    /// The producer's id.
+    /// The producer ID.
     pub producer_id: i64,
-    /// Its epoch.
+    /// The producer epoch.
     pub producer_epoch: i16,
-    /// Whether it commits.
+    /// True for a commit marker, false for an abort marker.
     pub commits: bool,
-    /// Where: topics by name, with their partitions.
+    /// The topic names and partition indexes to write the marker to.
     pub topics: Vec<(StrBytes, Vec<i32>)>,
-    /// The epoch of the coordinator's partition.
+    /// The transaction coordinator's epoch.
     pub coordinator_epoch: i32,
-    /// The client's `transaction.version`; 0 where the version does not say it.
+    /// The client's `transaction.version`, or 0 in a version 1 request.
     pub transaction_version: i8,
 }
 
-/// Skims, and decodes what has been found sound.
+/// Prevalidates and decodes a WriteTxnMarkers request body.
 pub(crate) fn write_txn_markers(
     header: &RequestHeader,
     body: Bytes,
 ) -> Result<WriteTxnMarkersRequest, WireError> {
     let body = skim::check(header.api, header.version, body)?;
     let lengths = Lengths::Compact;
-    // The skim has bounded what this may take.
+    // Prevalidation has already limited the decoded size.
     let mut reader = Reader::new(&body, usize::MAX);
     let count = reader.count(lengths, 1, 0)?;
     let mut markers = Vec::with_capacity(count);
@@ -79,7 +79,7 @@ pub(crate) fn write_txn_markers(
     Ok(WriteTxnMarkersRequest { markers })
 }
 
-/// The codec does not know that version 2 is answered as version 1.
+/// Encodes the response as version 1. Version 2 has the same layout but is unknown to `kafka-protocol`.
 pub(crate) fn encode(
     answer: WriteTxnMarkersResponse,
     header: &RequestHeader,

@@ -1,6 +1,5 @@
-//! OffsetCommit and OffsetFetch requests: version 10 names topics by their ids, and the codec's
-//! requests end at version 9. Below 10 the codec decodes them; version 10 is read here, into the
-//! codec's own structures.
+//! OffsetCommit and OffsetFetch request decoding. The `kafka-protocol` crate decodes versions up to 9. Version 10,
+//! which identifies topics by ID, is decoded here into the same `kafka-protocol` structs.
 
 use bytes::Bytes;
 use uuid::Uuid;
@@ -16,19 +15,19 @@ use crate::primitives::{Lengths, Reader};
 use crate::request::by_codec;
 use crate::skim::{self, decoded_bytes_max};
 
-/// From this version on topics are named by id.
+/// The first version that identifies topics by ID.
 const IDS_FROM: i16 = 10;
 
 const COMPACT: Lengths = Lengths::Compact;
 
-/// Partition, offset, epoch, metadata, tags.
+/// The minimum encoded size of a committed partition: index, offset, leader epoch, metadata and tagged fields.
 const COMMIT_PARTITION_BYTES_MIN: usize = 4 + 8 + 4 + 1 + 1;
-/// Id, a count, tags.
+/// The minimum encoded size of a topic: ID, partition count and tagged fields.
 const TOPIC_BYTES_MIN: usize = 16 + 1 + 1;
-/// Group, member, epoch, a count, tags.
+/// The minimum encoded size of a group: group ID, member ID, member epoch, topic count and tagged fields.
 const FETCH_GROUP_BYTES_MIN: usize = 1 + 1 + 4 + 1 + 1;
 
-/// Decodes OffsetCommit in any version that is served.
+/// Decodes an OffsetCommit request of any supported version.
 pub(crate) fn offset_commit(
     header: &RequestHeader,
     body: Bytes,
@@ -62,7 +61,7 @@ pub(crate) fn offset_commit(
     Ok(request.with_topics(topics.unwrap_or_default()))
 }
 
-/// Decodes OffsetFetch in any version that is served.
+/// Decodes an OffsetFetch request of any supported version.
 pub(crate) fn offset_fetch(
     header: &RequestHeader,
     body: Bytes,
@@ -94,7 +93,7 @@ pub(crate) fn offset_fetch(
         .with_require_stable(require_stable))
 }
 
-/// An array that may be null: where it may not be, the skim has refused it.
+/// Reads a nullable array. Prevalidation has already rejected null in non-nullable fields.
 fn array<'a, T>(
     reader: &mut Reader<'a>,
     least_bytes: usize,
@@ -149,7 +148,7 @@ mod tests {
         let mut body = b"\x03\x02g\x02m\0\0\0\x07\x02".to_vec();
         body.extend(ID);
         body.extend(b"\x03\0\0\0\x01\0\0\0\x02\0\0");
-        // A group that asks for everything, as nobody.
+        // A group with no member ID that requests all topics.
         body.extend(b"\x02h\0\xff\xff\xff\xff\0\0\x01\0");
         let request = Request::decode(&header(ApiKey::OffsetFetch, 10), body.into()).unwrap();
         let Request::OffsetFetch(request) = request else {

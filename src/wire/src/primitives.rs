@@ -1,10 +1,9 @@
-//! The protocol's primitive types, read from untrusted bytes and written into our own.
+//! Reading and writing the protocol's primitive types.
 //!
-//! What Kafka's own reader lets pass, passes: any negative length is null, invalid UTF-8 is replaced
-//! by U+FFFD, a varint's bits beyond 32 are dropped, and bytes after the message are ignored.
-//! [`Reader`] is the only way in which this crate looks at untrusted bytes: each step is checked
-//! against what remains, and what the result will take in memory is counted against a limit before
-//! anything is allocated.
+//! The reader is as lenient as Kafka's: any negative length means null, invalid UTF-8 is replaced by U+FFFD, varint
+//! bits beyond 32 are dropped, and trailing bytes are ignored. This crate reads untrusted bytes only through
+//! [`Reader`], which bounds-checks every read and charges the decoded size against a limit before anything is
+//! allocated.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use kafka_protocol::protocol::StrBytes;
@@ -18,17 +17,17 @@ pub(crate) const STRING_BYTES_MAX: usize = i16::MAX as usize;
 /// The charge for one tagged field, in bytes. Skipping a field takes time, so their number needs a limit.
 const TAGGED_FIELD_BYTES: usize = 16;
 
-/// A topic as a request names it, and as its answer must name it again.
+/// A topic name or ID from a request. The response must identify the topic in the same way.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum TopicRef {
-    /// By name.
+    /// A topic name.
     Name(StrBytes),
-    /// By id, which may be nil: nothing has checked it.
+    /// A topic ID. Not validated, so it may be the nil UUID.
     Id(Uuid),
 }
 
 impl TopicRef {
-    /// The name, if the topic is named by it.
+    /// Returns the topic name, or `None` if this is an ID.
     pub fn name(&self) -> Option<&StrBytes> {
         match self {
             TopicRef::Name(name) => Some(name),
@@ -36,7 +35,7 @@ impl TopicRef {
         }
     }
 
-    /// The id, if the topic is named by it.
+    /// Returns the topic ID, or `None` if this is a name.
     pub fn id(&self) -> Option<Uuid> {
         match self {
             TopicRef::Name(_) => None,
@@ -45,12 +44,12 @@ impl TopicRef {
     }
 }
 
-/// A topic as an answer names it.
+/// A borrowed topic name or a topic ID, for encoding a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TopicNamed<'a> {
-    /// By name.
+    /// A topic name.
     Name(&'a str),
-    /// By id.
+    /// A topic ID.
     Id(Uuid),
 }
 
@@ -63,20 +62,20 @@ impl<'a> From<&'a TopicRef> for TopicNamed<'a> {
     }
 }
 
-/// Where a broker named in a CurrentLeader is to be reached (KIP-951).
+/// The endpoint of a broker referenced by a CurrentLeader field (KIP-951).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeEndpoint {
-    /// The broker's id.
+    /// The broker ID.
     pub node_id: i32,
-    /// Its host.
+    /// The broker's host name.
     pub host: StrBytes,
-    /// Its port.
+    /// The broker's port.
     pub port: i32,
-    /// Its rack.
+    /// The broker's rack, if any.
     pub rack: Option<StrBytes>,
 }
 
-/// How lengths and counts are written.
+/// The wire encoding of lengths and array counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Lengths {
     /// 16 bits for a string, 32 for bytes and counts; -1 is null.
@@ -86,7 +85,7 @@ pub(crate) enum Lengths {
 }
 
 impl Lengths {
-    /// The lengths of messages that are flexible, or not.
+    /// Returns the compact encoding for a flexible version and the fixed-width encoding otherwise.
     pub(crate) const fn of(flexible: bool) -> Lengths {
         if flexible {
             Lengths::Compact
@@ -95,7 +94,7 @@ impl Lengths {
         }
     }
 
-    /// The least that a string takes.
+    /// Returns the minimum encoded size of a string, in bytes.
     pub(crate) const fn string_bytes_min(self) -> usize {
         match self {
             Lengths::Fixed => 2,
@@ -103,7 +102,7 @@ impl Lengths {
         }
     }
 
-    /// The least that an array or a run of bytes takes.
+    /// Returns the minimum encoded size of an array or a bytes field, in bytes.
     pub(crate) const fn array_bytes_min(self) -> usize {
         match self {
             Lengths::Fixed => 4,
@@ -112,7 +111,7 @@ impl Lengths {
     }
 }
 
-/// Reads untrusted bytes from the front.
+/// A bounds-checked cursor over untrusted bytes.
 #[derive(Debug, Clone)]
 pub(crate) struct Reader<'a> {
     rest: &'a [u8],
@@ -122,7 +121,7 @@ pub(crate) struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// A reader of `bytes` whose result may take `decoded_bytes_max` bytes of memory.
+    /// Creates a reader whose decoded result may use at most `decoded_bytes_max` bytes of memory.
     pub(crate) fn new(bytes: &'a [u8], decoded_bytes_max: usize) -> Self {
         Reader {
             rest: bytes,
@@ -132,17 +131,17 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Bytes read so far.
+    /// Returns the number of bytes read so far.
     pub(crate) fn at(&self) -> usize {
         self.bytes_total - self.rest.len()
     }
 
-    /// What is left.
+    /// Returns the unread bytes.
     pub(crate) fn rest(&self) -> &'a [u8] {
         self.rest
     }
 
-    /// The error that `problem` is at this place.
+    /// Returns a malformed-message error at the current position.
     pub(crate) fn error(&self, problem: Problem) -> WireError {
         problem.at(self.at())
     }
@@ -152,7 +151,7 @@ impl<'a> Reader<'a> {
         self.decoded_bytes
     }
 
-    /// Counts memory that the result will take.
+    /// Charges `decoded_bytes` against the decoded-size limit, and fails if the limit is exceeded.
     pub(crate) fn charge(&mut self, decoded_bytes: usize) -> Result<(), WireError> {
         self.decoded_bytes = self.decoded_bytes.saturating_add(decoded_bytes);
         if self.decoded_bytes > self.decoded_bytes_max {
@@ -163,7 +162,7 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// The next `count` bytes.
+    /// Consumes and returns the next `count` bytes.
     pub(crate) fn take(&mut self, count: usize) -> Result<&'a [u8], WireError> {
         match self.rest.split_at_checked(count) {
             Some((taken, rest)) => {
@@ -210,7 +209,7 @@ impl<'a> Reader<'a> {
         Ok(Uuid::from_bytes(self.array()?))
     }
 
-    /// An unsigned varint of at most five bytes.
+    /// Reads an unsigned varint of at most five bytes.
     pub(crate) fn varint(&mut self) -> Result<u32, WireError> {
         let start = self.at();
         let mut value: u32 = 0;
@@ -224,7 +223,7 @@ impl<'a> Reader<'a> {
         Err(Problem::VarintTooLong.at(start))
     }
 
-    /// A length or count; none for null, which any negative one is.
+    /// Reads a length or count. Returns `None` for null, which is any negative value.
     fn length(
         &mut self,
         fixed: impl FnOnce(&mut Self) -> Result<i32, WireError>,
@@ -236,7 +235,7 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// A string's bytes, or null.
+    /// Reads a nullable string without validating its UTF-8.
     pub(crate) fn nullable_str_bytes(
         &mut self,
         lengths: Lengths,
@@ -250,7 +249,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// A string that may be null, as a slice of `frame`, which is what is being read.
+    /// Reads a nullable string as a slice of `frame`, which must be the buffer being read.
     pub(crate) fn nullable_str(
         &mut self,
         lengths: Lengths,
@@ -267,14 +266,14 @@ impl<'a> Reader<'a> {
         Ok(Some(StrBytes::from_string(text)))
     }
 
-    /// A string, likewise.
+    /// Reads a non-nullable string as a slice of `frame`.
     pub(crate) fn str(&mut self, lengths: Lengths, frame: &Bytes) -> Result<StrBytes, WireError> {
         let start = self.at();
         self.nullable_str(lengths, frame)?
             .ok_or_else(|| Problem::UnexpectedNull.at(start))
     }
 
-    /// Bytes that may be null.
+    /// Reads a nullable bytes field.
     pub(crate) fn nullable_bytes(
         &mut self,
         lengths: Lengths,
@@ -285,8 +284,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// The count of an array that may be null, whose elements take at least `least_bytes` each
-    /// here and `element_bytes` each in memory. `least_bytes` is not zero.
+    /// Reads the element count of a nullable array. Each element takes at least `least_bytes` (non-zero) on the wire,
+    /// and is charged `element_bytes` of memory.
     pub(crate) fn nullable_count(
         &mut self,
         lengths: Lengths,
@@ -307,7 +306,7 @@ impl<'a> Reader<'a> {
         Ok(Some(count))
     }
 
-    /// The count of an array.
+    /// Reads the element count of a non-nullable array.
     pub(crate) fn count(
         &mut self,
         lengths: Lengths,
@@ -319,9 +318,8 @@ impl<'a> Reader<'a> {
             .ok_or_else(|| Problem::UnexpectedNull.at(start))
     }
 
-    /// Tagged fields: `known` reads the value of a tag that it knows and says so; whatever it does
-    /// not know is stepped over. As in Kafka, a known value ends where it ends, not where its size
-    /// says.
+    /// Reads a tagged-field section. `known` reads the value of a tag that it recognizes and returns true; other tags
+    /// are skipped. As in Kafka, the declared size of a recognized field is ignored.
     pub(crate) fn tagged(
         &mut self,
         mut known: impl FnMut(&mut Self, u32) -> Result<bool, WireError>,
@@ -342,7 +340,7 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// Refuses more tagged fields than fit: each takes at least a tag and a size.
+    /// Rejects a tagged-field count that exceeds the remaining bytes. Each field needs at least a tag and a size.
     pub(crate) fn check_tagged_count(&self, count: u32) -> Result<(), WireError> {
         if count as usize > self.rest.len() / 2 {
             return Err(self.error(Problem::CountTooLarge {
@@ -354,7 +352,7 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// Steps over tagged fields when the message has them, none of them known.
+    /// Skips the tagged-field section, if the message version has one.
     pub(crate) fn skip_tagged(&mut self, lengths: Lengths) -> Result<(), WireError> {
         match lengths {
             Lengths::Fixed => Ok(()),
@@ -363,7 +361,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Writes the protocol's primitives. Lengths that no answer of ours can have are asserted.
+/// Encoding of the protocol's primitive types. Panics on lengths that no valid response can have.
 pub(crate) trait Write {
     fn put_varint(&mut self, value: u32);
     fn put_count(&mut self, lengths: Lengths, count: usize);
@@ -384,7 +382,7 @@ impl Write for BytesMut {
     }
 
     fn put_count(&mut self, lengths: Lengths, count: usize) {
-        let count = i32::try_from(count).expect("an answer's counts and lengths fit 31 bits");
+        let count = i32::try_from(count).expect("response counts and lengths fit in 31 bits");
         match lengths {
             Lengths::Fixed => self.put_i32(count),
             Lengths::Compact => self.put_varint(count as u32 + 1),
@@ -399,7 +397,7 @@ impl Write for BytesMut {
     }
 
     fn put_str(&mut self, lengths: Lengths, text: &str) {
-        // Longer texts (an error message that quotes its input) are cut, at a character's border.
+        // Truncate an overlong string (such as an error message that quotes its input) at a character boundary.
         let text = &text[..text.floor_char_boundary(STRING_BYTES_MAX)];
         match lengths {
             Lengths::Fixed => self.put_i16(text.len() as i16),
@@ -418,7 +416,7 @@ impl Write for BytesMut {
 
     fn put_topic(&mut self, lengths: Lengths, by_id: bool, topic: TopicNamed<'_>) {
         let is_id = matches!(topic, TopicNamed::Id(_));
-        assert_eq!(is_id, by_id, "a topic is named as the request named it");
+        assert_eq!(is_id, by_id, "topic must be identified by name or ID as the API version requires");
         match topic {
             TopicNamed::Name(name) => self.put_str(lengths, name),
             TopicNamed::Id(id) => self.put_slice(id.as_bytes()),
@@ -432,7 +430,7 @@ impl Write for BytesMut {
     }
 }
 
-/// A topic, by name or by id as the version has it.
+/// Reads a topic ID if `by_id` is set, otherwise a topic name.
 pub(crate) fn topic(
     reader: &mut Reader<'_>,
     lengths: Lengths,
@@ -446,7 +444,7 @@ pub(crate) fn topic(
     }
 }
 
-/// A partition's leader as a tagged field of nine bytes: id, epoch, no tags of its own.
+/// Writes CurrentLeader as a nine-byte tagged field: leader ID, leader epoch and an empty tagged-field section.
 pub(crate) fn put_current_leader(
     buffer: &mut BytesMut,
     tag: u32,
@@ -459,7 +457,7 @@ pub(crate) fn put_current_leader(
     buffer.put_varint(0);
 }
 
-/// Endpoints of brokers as the tagged field 0.
+/// Writes the broker endpoints as tagged field 0.
 pub(crate) fn put_node_endpoints(buffer: &mut BytesMut, endpoints: &[NodeEndpoint]) {
     let mut value = BytesMut::with_capacity(endpoints.len() * 64);
     value.put_count(Lengths::Compact, endpoints.len());
@@ -471,6 +469,6 @@ pub(crate) fn put_node_endpoints(buffer: &mut BytesMut, endpoints: &[NodeEndpoin
         value.put_varint(0);
     }
     buffer.put_varint(0);
-    buffer.put_varint(u32::try_from(value.len()).expect("an answer's lengths fit 31 bits"));
+    buffer.put_varint(u32::try_from(value.len()).expect("response lengths fit in 31 bits"));
     buffer.put_slice(&value);
 }

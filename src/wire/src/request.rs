@@ -1,4 +1,4 @@
-//! A request's body, decoded.
+//! Decoding of request bodies.
 
 use bytes::Bytes;
 use kafka_protocol::protocol::Decodable;
@@ -12,7 +12,7 @@ use crate::skim;
 /// The largest body of a small request other than Produce, in bytes.
 const SMALL_BODY_BYTES_MAX: usize = 4 * 1024;
 
-/// The largest [working memory](skim::working_bytes) of such a request, in bytes: 256 array elements.
+/// The largest [working memory](skim::working_bytes) of a small request, in bytes: 256 array elements.
 const SMALL_WORKING_BYTES_MAX: usize = 128 * 1024;
 
 impl Request {
@@ -49,9 +49,9 @@ impl Request {
         decoded.transpose()
     }
 
-    /// Decodes a body, which is all of it and nothing more.
+    /// Decodes a request body. `body` must be the complete body, without the header.
     ///
-    /// An error means that the connection is to be closed.
+    /// The caller must close the connection on error.
     pub fn decode(header: &RequestHeader, body: Bytes) -> Result<Request, WireError> {
         let version = header.version;
         if !header.api.row().served.contains(version) {
@@ -64,8 +64,8 @@ impl Request {
     }
 }
 
-/// Skims, then lets kafka-protocol decode: it allocates what a count asks for, so that no body may
-/// reach it unskimmed.
+/// Prevalidates a body and decodes it with `kafka-protocol`. That crate allocates whatever an array count declares, so
+/// it must never see an unvalidated body.
 pub(crate) fn by_codec<T: Decodable>(header: &RequestHeader, body: Bytes) -> Result<T, WireError> {
     let mut body = skim::check(header.api, header.version, body)?;
     T::decode(&mut body, header.version).map_err(|error| WireError::Decode {

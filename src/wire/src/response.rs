@@ -1,4 +1,4 @@
-//! Answers, encoded for one vectored write.
+//! Encoding of responses into buffers for one vectored write.
 
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::protocol::Encodable;
@@ -9,21 +9,21 @@ use crate::error::WireError;
 use crate::fit;
 use crate::header::RequestHeader;
 
-/// An answer as it goes to the socket: length, header and body, in order.
+/// An encoded response, ready to be written to the socket: length prefix, header and body.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Encoded {
-    /// What to write. Records stand here as the slices that they were given as.
+    /// The buffers to write, in order. Records appear as the original slices, uncopied.
     pub pieces: SmallVec<[Bytes; 4]>,
-    /// The sum of the pieces' lengths, the four bytes of the length included.
+    /// The total length of `pieces` in bytes, including the four-byte length prefix.
     pub total_bytes: usize,
 }
 
-/// Encodes the answer to the request of `header`, whose API it must be an answer of.
+/// Encodes the response to the request with this `header`. Panics if the response belongs to a different API.
 ///
-/// What a version cannot carry is left out, as far as handlers set it without looking at the
-/// version; an error means that some other field does not fit: a mistake of ours.
+/// Fields that handlers set regardless of version are omitted if the version lacks them. An error means that some other
+/// field cannot be encoded, which is a bug in the broker.
 pub fn encode_response(header: &RequestHeader, response: Response) -> Result<Encoded, WireError> {
-    assert_eq!(header.api, response.api(), "an answer to another API");
+    assert_eq!(header.api, response.api(), "response API does not match request API");
     fit::fit(header.version, response).write(header)
 }
 
@@ -41,7 +41,7 @@ impl MeasuredResponse {
     /// # Errors
     /// Those of [`encode_response`].
     pub fn new(header: &RequestHeader, response: Response) -> Result<Self, WireError> {
-        assert_eq!(header.api, response.api(), "a response of another API");
+        assert_eq!(header.api, response.api(), "response API does not match request API");
         let response = fit::fit(header.version, response);
         Ok(Self {
             header: *header,
@@ -92,20 +92,20 @@ fn encode_error(header: &RequestHeader, error: &dyn std::fmt::Display) -> WireEr
     }
 }
 
-/// Length, correlation id, no tags.
+/// The maximum size of the length prefix and response header: length, correlation ID and empty tagged fields.
 const HEADER_BYTES_MAX: usize = 9;
 
-/// Sets the length at the front of an answer of `total_bytes`, the length included.
+/// Fills in a response's length prefix. `total_bytes` includes the prefix itself.
 pub(crate) fn set_length(buffer: &mut [u8], total_bytes: usize) {
-    let length = i32::try_from(total_bytes - 4).expect("an answer's length fits 31 bits");
+    let length = i32::try_from(total_bytes - 4).expect("response length fits in 31 bits");
     buffer
         .first_chunk_mut::<4>()
-        .expect("an answer begins with its length")
+        .expect("response starts with a length prefix")
         .copy_from_slice(&length.to_be_bytes());
 }
 
 impl Encoded {
-    /// An answer in one piece, whose length is yet to be set.
+    /// Wraps a response that is in a single buffer, and fills in its length prefix.
     pub(crate) fn one(mut buffer: BytesMut) -> Encoded {
         let total_bytes = buffer.len();
         set_length(&mut buffer, total_bytes);
@@ -124,7 +124,7 @@ mod tests {
     use crate::testing::{header, rows};
     use crate::{ApiKey, messages as m};
 
-    /// An empty answer of each API.
+    /// Returns a default response for `api`.
     fn empty(api: ApiKey) -> Response {
         match api {
             ApiKey::Produce => Response::Produce(Default::default()),
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "an answer to another API")]
+    #[should_panic(expected = "response API does not match request API")]
     fn an_answer_to_another_api_is_a_mistake() {
         let _ = encode_response(&header(ApiKey::Fetch, 4), empty(ApiKey::Produce));
     }

@@ -1,4 +1,4 @@
-//! What the tests of this crate share: a generator of bodies from shapes, and the codec's encoder.
+//! Test helpers for this crate: a random number generator, a body mutator and a reference encoder.
 
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::protocol::Encodable;
@@ -7,11 +7,11 @@ use crate::Request;
 use crate::api::ApiKey;
 use crate::header::RequestHeader;
 
-/// A small generator of numbers, so that a failing case is one seed.
+/// A small seeded random number generator, so that one seed reproduces a failing case.
 pub(crate) struct Numbers(pub(crate) u64);
 
 impl Numbers {
-    /// The next number (splitmix64).
+    /// Returns the next random number (splitmix64).
     pub(crate) fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -20,20 +20,20 @@ impl Numbers {
         z ^ (z >> 31)
     }
 
-    /// A number below `bound`.
+    /// Returns a random number in `0..bound`.
     pub(crate) fn below(&mut self, bound: usize) -> usize {
         (self.next() % bound as u64) as usize
     }
 }
 
-/// Each API and version that is served.
+/// Returns every supported API and version.
 pub(crate) fn rows() -> impl Iterator<Item = (ApiKey, i16)> {
     ApiKey::ALL
         .iter()
         .flat_map(|api| api.row().served.iter().map(move |version| (*api, version)))
 }
 
-/// A header for tests.
+/// Returns a request header with correlation ID 7.
 pub(crate) fn header(api: ApiKey, version: i16) -> RequestHeader {
     RequestHeader {
         api,
@@ -42,7 +42,7 @@ pub(crate) fn header(api: ApiKey, version: i16) -> RequestHeader {
     }
 }
 
-/// Some of `body`'s bytes changed, cut, doubled or replaced by large counts.
+/// Corrupts `body` at random by truncating it, changing or duplicating bytes, or inserting large counts.
 pub(crate) fn mutate(body: &mut Vec<u8>, numbers: &mut Numbers) {
     for _ in 0..=numbers.below(3) {
         let at = numbers.below(body.len() + 1);
@@ -78,7 +78,7 @@ pub(crate) fn mutate(body: &mut Vec<u8>, numbers: &mut Numbers) {
     }
 }
 
-/// The body of a request as the codec encodes it; none for what it has no type of.
+/// Encodes a request body with `kafka-protocol`. Returns `None` if the request is not one of that crate's types.
 pub(crate) fn encode_by_codec(request: &Request, version: i16) -> Option<Bytes> {
     fn encoded<T: Encodable>(message: &T, version: i16) -> Option<Bytes> {
         let mut buffer = BytesMut::new();
@@ -89,7 +89,7 @@ pub(crate) fn encode_by_codec(request: &Request, version: i16) -> Option<Bytes> 
         Request::Produce(_) | Request::Fetch(_) | Request::UnsupportedApiVersions => None,
         Request::ListOffsets(request) => encoded(request, version),
         Request::Metadata(request) => {
-            // Below version 4 topics are always created, and the codec insists that we know.
+            // Before version 4 auto-creation is always allowed, and `kafka-protocol` requires the flag to be set.
             let allow = request.allow_auto_topic_creation || version < 4;
             encoded(
                 &request.clone().with_allow_auto_topic_creation(allow),

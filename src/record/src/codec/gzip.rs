@@ -1,9 +1,10 @@
-//! gzip (RFC 1952). Memory: the 64 KiB chunk and deflate's 32 KiB window with its tables, whatever the
-//! bytes say.
+//! The gzip codec (RFC 1952). Memory use is independent of the input: a 64 KiB output chunk plus deflate's 32 KiB
+//! window and tables.
 //!
-//! The members are ours and what they hold is the library's: librdkafka reads the first member alone,
-//! Java passes over bytes that follow it, Go does not, so a producer may send one member and nothing else.
-//! A log may hold several.
+//! This module parses the gzip member framing itself and uses the library only for deflate, because clients disagree
+//! about the framing: librdkafka reads only the first member, Java ignores trailing bytes, and Go rejects them. A
+//! producer must therefore send exactly one member and nothing else. Batches already in a log may contain several
+//! members.
 
 use std::io::Write as _;
 
@@ -22,14 +23,14 @@ const NAME: u8 = 1 << 3;
 const COMMENT: u8 = 1 << 4;
 const RESERVED: u8 = 0xe0;
 
-/// Reads one member after another.
+/// A decoder for a sequence of gzip members.
 pub(super) struct GzipSource<'a> {
     rest: &'a [u8],
     origin: Origin,
-    /// Inside a member, its deflated part; none between members.
+    /// The deflate state of the current member; `None` between members.
     inflate: Option<Decompress>,
     checksum: crc32fast::Hasher,
-    /// A member has been read to its end.
+    /// Whether at least one member has been read completely.
     member_ended: bool,
     chunk: &'a mut [u8],
 }
@@ -66,8 +67,8 @@ impl<'a> GzipSource<'a> {
             let read = (inflate.total_in() - read) as usize;
             let written = (inflate.total_out() - written) as usize;
             let total = inflate.total_out();
-            self.rest = self.rest.get(read..).expect("no more is read than given");
-            let made = self.chunk.get(..written).expect("no more than its room");
+            self.rest = self.rest.get(read..).expect("inflate reads no more than its input");
+            let made = self.chunk.get(..written).expect("inflate writes no more than the chunk size");
             self.checksum.update(made);
             if status == Status::StreamEnd {
                 self.end_member(total)?;
@@ -82,7 +83,7 @@ impl<'a> GzipSource<'a> {
 
     fn begin_member(&mut self) -> Result<(), RecordError> {
         if self.member_ended && self.origin == Origin::Producer {
-            return Err(Codec::Gzip.error("bytes follow the member, which not all clients read"));
+            return Err(Codec::Gzip.error("data after the first member is not supported by all clients"));
         }
         skip_header(&mut self.rest)?;
         self.checksum.reset();
@@ -90,16 +91,16 @@ impl<'a> GzipSource<'a> {
         Ok(())
     }
 
-    /// Checks the trailer of a member of `bytes` decompressed bytes.
+    /// Verifies the trailer of a member that decompressed to `bytes` bytes.
     fn end_member(&mut self, bytes: u64) -> Result<(), RecordError> {
         let checksum = u32::from_le_bytes(take(&mut self.rest)?);
         let size = u32::from_le_bytes(take(&mut self.rest)?);
         if checksum != self.checksum.clone().finalize() {
-            return Err(Codec::Gzip.error("the content fails its checksum"));
+            return Err(Codec::Gzip.error("content checksum mismatch"));
         }
         // The size is stored modulo 2^32.
         if size != bytes as u32 {
-            return Err(Codec::Gzip.error("the content is not as long as the trailer says"));
+            return Err(Codec::Gzip.error("content length does not match the trailer"));
         }
         self.inflate = None;
         self.member_ended = true;
@@ -111,12 +112,12 @@ impl<'a> GzipSource<'a> {
     }
 }
 
-/// Reads a member's header, of which nothing is needed later.
+/// Validates and skips a member header.
 fn skip_header(rest: &mut &[u8]) -> Result<(), RecordError> {
     let header = *rest;
     let [magic0, magic1, method, flags, ..] = take::<10>(rest)?;
     if [magic0, magic1] != MAGIC || method != DEFLATE {
-        return Err(Codec::Gzip.error("no gzip member where one should begin"));
+        return Err(Codec::Gzip.error("invalid magic bytes or compression method"));
     }
     if flags & RESERVED != 0 {
         return Err(Codec::Gzip.error("reserved flags are set"));
@@ -137,7 +138,7 @@ fn skip_header(rest: &mut &[u8]) -> Result<(), RecordError> {
             .get(..header.len() - rest.len())
             .expect("rest is the end of the header");
         if u16::from_le_bytes(take(rest)?) != crc32fast::hash(checked) as u16 {
-            return Err(Codec::Gzip.error("the header fails its checksum"));
+            return Err(Codec::Gzip.error("header checksum mismatch"));
         }
     }
     Ok(())
@@ -150,10 +151,10 @@ fn take<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], RecordError> {
 }
 
 fn truncated() -> RecordError {
-    Codec::Gzip.error("the bytes end inside a member")
+    Codec::Gzip.error("truncated member")
 }
 
-/// Writes one gzip member.
+/// An encoder that writes one gzip member.
 pub(crate) struct GzipSink<'a>(GzEncoder<&'a mut Vec<u8>>);
 
 impl<'a> GzipSink<'a> {

@@ -1,13 +1,13 @@
-//! The LZ4 frame format, version 1: what Java, librdkafka and Go write. We write as Java does: one frame
-//! of independent 64 KiB blocks without checksums.
+//! The LZ4 frame format, version 1, as written by the Java, librdkafka and Go clients. The encoder matches Java's: one
+//! frame of independent 64 KiB blocks without checksums.
 //!
-//! Java reads one frame of independent blocks and ends at the first block that is empty, so a producer
-//! may send nothing else. In a log linked blocks, further frames and frames to skip are read, too.
+//! The Java client reads only one frame of independent blocks and stops at the first empty block, so producers may send
+//! nothing else. For batches already in a log, linked blocks, additional frames and skippable frames are also accepted.
 //!
-//! The frame is ours and the blocks are the library's, because the library's frames take the largest
-//! block for granted (4 MiB for a batch of 100 bytes) and swallow truncation. Memory: one block's output,
-//! no more than 255 times its input nor the frame's block size (4 MiB at most), and 64 KiB of history
-//! where blocks are linked.
+//! This module parses frames itself and uses the library only for blocks, because the library's frame decoder always
+//! allocates the maximum block size (4 MiB for a 100-byte batch) and ignores truncation. Memory use is one block's
+//! output, limited to 255 times its input and to the frame's block size (at most 4 MiB), plus 64 KiB of history for
+//! linked blocks.
 
 use std::hash::Hasher as _;
 
@@ -22,15 +22,15 @@ use crate::error::RecordError;
 use crate::workspace::{Decoding, Encoding};
 
 const MAGIC: [u8; 4] = 0x184d_2204_u32.to_le_bytes();
-/// Magics `184d2a50` to `184d2a5f` begin a frame to skip.
+/// Magic numbers `184d2a50` to `184d2a5f` start a skippable frame.
 const SKIPPABLE_MAGIC: u32 = 0x184d_2a50;
 const HISTORY_BYTES: usize = 64 << 10;
 const BLOCK_BYTES: usize = 64 << 10;
-/// An lz4 byte yields at most this many.
+/// The maximum number of output bytes per LZ4 input byte.
 const EXPANSION_MAX: usize = 255;
 const STORED: u32 = 1 << 31;
 
-/// What a frame's descriptor says.
+/// A parsed frame descriptor and the decoding progress of its frame.
 #[derive(Clone)]
 struct Frame {
     linked: bool,
@@ -41,18 +41,18 @@ struct Frame {
     produced: u64,
 }
 
-/// Where the current chunk is.
+/// The location of the current output chunk.
 enum Chunk<'a> {
     Decompressed(usize),
-    /// A stored block: the input itself.
+    /// An uncompressed block, borrowed from the input.
     Stored(&'a [u8]),
 }
 
-/// Reads block after block, frame after frame.
+/// A decoder for a sequence of LZ4 frames, one block at a time.
 pub(super) struct Lz4Source<'a> {
     rest: &'a [u8],
     origin: Origin,
-    /// A frame has been read to its end.
+    /// Whether at least one frame has been read completely.
     frame_ended: bool,
     frame: Option<Frame>,
     chunk: Chunk<'a>,
@@ -105,25 +105,25 @@ impl<'a> Lz4Source<'a> {
                 return Ok(len);
             }
             if self.origin == Origin::Producer {
-                return Err(Codec::Lz4.error("a block is empty, where Java stops reading"));
+                return Err(Codec::Lz4.error("empty blocks are not supported by the Java client"));
             }
         }
     }
 
-    /// The next frame's descriptor; `None` for a frame to skip.
+    /// Reads the next frame descriptor. Returns `None` for a skippable frame.
     fn begin_frame(&mut self) -> Result<Option<Frame>, RecordError> {
         if self.origin == Origin::Log {
             return read_descriptor(&mut self.rest);
         }
         if self.frame_ended {
             return Err(
-                Codec::Lz4.error("bytes follow the first frame, which not all clients read")
+                Codec::Lz4.error("data after the first frame is not supported by all clients")
             );
         }
         match read_descriptor(&mut self.rest)? {
-            None => Err(Codec::Lz4.error("a frame to skip, which Java does not read")),
+            None => Err(Codec::Lz4.error("skippable frames are not supported by the Java client")),
             Some(frame) if frame.linked => {
-                Err(Codec::Lz4.error("the blocks are linked, which Java does not read"))
+                Err(Codec::Lz4.error("linked blocks are not supported by the Java client"))
             }
             independent => Ok(independent),
         }
@@ -134,18 +134,18 @@ impl<'a> Lz4Source<'a> {
             Chunk::Decompressed(len) => self
                 .out
                 .get(..len)
-                .expect("a block was decompressed into it"),
+                .expect("the buffer holds the decompressed block"),
             Chunk::Stored(bytes) => bytes,
         }
     }
 }
 
-/// Reads a frame's descriptor; `None` for a frame to skip, which it skips.
+/// Reads a frame descriptor. Consumes a skippable frame and returns `None` for it.
 fn read_descriptor(rest: &mut &[u8]) -> Result<Option<Frame>, RecordError> {
     let magic = take::<4>(rest)?;
     if magic != MAGIC {
         if u32::from_le_bytes(magic) & !0xf != SKIPPABLE_MAGIC {
-            return Err(Codec::Lz4.error("no frame where one should begin"));
+            return Err(Codec::Lz4.error("invalid frame magic number"));
         }
         let len = take_u32(rest)? as usize;
         *rest = rest.get(len..).ok_or_else(truncated)?;
@@ -176,7 +176,7 @@ fn read_descriptor(rest: &mut &[u8]) -> Result<Option<Frame>, RecordError> {
         .expect("rest is the end of the descriptor");
     let [check] = take::<1>(rest)?;
     if check != (xxhash32::Hasher::oneshot(0, described) >> 8) as u8 {
-        return Err(Codec::Lz4.error("the frame's descriptor fails its checksum"));
+        return Err(Codec::Lz4.error("frame descriptor checksum mismatch"));
     }
     Ok(Some(Frame {
         linked: flags & 0x20 == 0,
@@ -193,19 +193,19 @@ impl Frame {
         if let Some(hash) = &self.content_hash
             && take_u32(rest)? != hash.finish_32()
         {
-            return Err(Codec::Lz4.error("the content fails its checksum"));
+            return Err(Codec::Lz4.error("content checksum mismatch"));
         }
         if self
             .content_bytes
             .is_some_and(|bytes| bytes != self.produced)
         {
-            return Err(Codec::Lz4.error("the content is not as long as the frame said"));
+            return Err(Codec::Lz4.error("content length does not match the frame descriptor"));
         }
         Ok(())
     }
 }
 
-/// Reads the block whose length word is `word`, into `out` unless it is stored.
+/// Reads the block whose length field is `word`. A compressed block is decompressed into `out`.
 fn read_block<'a>(
     frame: &mut Frame,
     word: u32,
@@ -215,12 +215,12 @@ fn read_block<'a>(
 ) -> Result<Chunk<'a>, RecordError> {
     let len = (word & !STORED) as usize;
     if len > frame.block_bytes_max {
-        return Err(Codec::Lz4.error("a block is larger than the frame allows"));
+        return Err(Codec::Lz4.error("block exceeds the frame's maximum block size"));
     }
     let (block, after) = rest.split_at_checked(len).ok_or_else(truncated)?;
     *rest = after;
     if frame.block_checksums && take_u32(rest)? != xxhash32::Hasher::oneshot(0, block) {
-        return Err(Codec::Lz4.error("a block fails its checksum"));
+        return Err(Codec::Lz4.error("block checksum mismatch"));
     }
     let chunk = if word & STORED != 0 {
         Chunk::Stored(block)
@@ -231,7 +231,7 @@ fn read_block<'a>(
         if out.len() < room {
             out.resize(room, 0);
         }
-        let out = out.get_mut(..room).expect("just made as long");
+        let out = out.get_mut(..room).expect("the buffer was just resized");
         let len = if frame.linked {
             decompress_into_with_dict(block, out, history)
         } else {
@@ -253,7 +253,7 @@ fn read_block<'a>(
     Ok(chunk)
 }
 
-/// Keeps the last 64 KiB of what has been produced.
+/// Updates `history` to hold the last 64 KiB of output.
 fn remember(history: &mut Vec<u8>, produced: &[u8]) {
     let kept = HISTORY_BYTES.saturating_sub(produced.len());
     history.drain(..history.len().saturating_sub(kept));
@@ -261,7 +261,7 @@ fn remember(history: &mut Vec<u8>, produced: &[u8]) {
     history.extend_from_slice(
         produced
             .get(from..)
-            .expect("no more is cut off than there is"),
+            .expect("the start index is within the output"),
     );
 }
 
@@ -276,10 +276,10 @@ fn take_u32(rest: &mut &[u8]) -> Result<u32, RecordError> {
 }
 
 fn truncated() -> RecordError {
-    Codec::Lz4.error("the bytes end inside a frame")
+    Codec::Lz4.error("truncated frame")
 }
 
-/// Writes one frame as Java does.
+/// An encoder that writes one frame in the same format as the Java client.
 pub(crate) struct Lz4Sink<'a> {
     table: CompressTable,
     out: &'a mut Vec<u8>,
@@ -325,9 +325,9 @@ fn put_block(table: &mut CompressTable, block: &[u8], out: &mut Vec<u8>) {
     let (word, body) = out
         .get_mut(at..)
         .and_then(|slot| slot.split_first_chunk_mut::<4>())
-        .expect("the slot was just made");
+        .expect("the buffer was just resized");
     let len = compress_into_with_table(block, body, table)
-        .expect("the slot is as large as the worst case");
+        .expect("the buffer fits the worst-case output");
     if len < block.len() {
         *word = (len as u32).to_le_bytes();
         out.truncate(at + 4 + len);

@@ -1,8 +1,7 @@
-//! The five ways in which a batch's records are packed, behind one bounded reader and one writer.
+//! The five compression codecs, behind one memory-limited reader and one writer.
 //!
-//! A [`Decompressor`] yields chunk after chunk out of memory it borrows, never more than
-//! [`Limits::decompressed_bytes_max`] in all. No allocation follows from a length that the bytes claim:
-//! each codec says in its file what bounds it.
+//! A [`Decompressor`] yields chunks from borrowed buffers, at most [`Limits::decompressed_bytes_max`] bytes in total.
+//! Allocation sizes never rely on lengths declared in the input; each codec's module documents its memory limit.
 
 mod gzip;
 mod lz4;
@@ -18,24 +17,24 @@ use std::fmt;
 use crate::error::RecordError;
 use crate::workspace::{Decoding, Encoding, Workspace};
 
-/// How a batch's records are compressed.
+/// The compression codec of a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Hash, PartialOrd, Ord)]
 pub enum Codec {
-    /// Not at all.
+    /// No compression.
     #[default]
     None,
-    /// RFC 1952.
+    /// gzip (RFC 1952).
     Gzip,
     /// Snappy blocks in the framing of Java's `SnappyOutputStream`.
     Snappy,
     /// The LZ4 frame format.
     Lz4,
-    /// RFC 8878.
+    /// Zstandard (RFC 8878).
     Zstd,
 }
 
 impl Codec {
-    /// All of them, by id.
+    /// All codecs, ordered by ID.
     pub const ALL: [Codec; 5] = [
         Codec::None,
         Codec::Gzip,
@@ -44,12 +43,12 @@ impl Codec {
         Codec::Zstd,
     ];
 
-    /// The codec with this id in the attributes.
+    /// Returns the codec with this ID in the batch attributes.
     pub fn from_id(id: u8) -> Option<Codec> {
         Codec::ALL.into_iter().find(|codec| codec.id() == id)
     }
 
-    /// Its id in the attributes.
+    /// Returns the codec's ID in the batch attributes.
     pub fn id(self) -> u8 {
         match self {
             Codec::None => 0,
@@ -60,7 +59,7 @@ impl Codec {
         }
     }
 
-    /// Kafka's name for it: `none`, `gzip`, `snappy`, `lz4`, `zstd`.
+    /// Returns Kafka's name for the codec: `none`, `gzip`, `snappy`, `lz4` or `zstd`.
     pub fn name(self) -> &'static str {
         match self {
             Codec::None => "none",
@@ -85,29 +84,29 @@ impl fmt::Display for Codec {
     }
 }
 
-/// A codec to write with, and how hard it is to try.
+/// A codec and a compression level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Compression {
     codec: Codec,
     level: i32,
 }
 
-/// A compression level that the codec does not have.
+/// The error for a compression level that the codec does not support.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("{codec} has levels from {min} to {max}, not {level}")]
+#[error("{codec} compression level {level} is out of range; use {min} to {max}")]
 pub struct LevelOutOfRange {
     /// The codec.
     pub codec: Codec,
-    /// The level asked for.
+    /// The requested level.
     pub level: i32,
-    /// Its least level.
+    /// The lowest supported level.
     pub min: i32,
-    /// Its greatest level.
+    /// The highest supported level.
     pub max: i32,
 }
 
 impl Compression {
-    /// With the level Kafka takes when none is configured.
+    /// Returns `codec` at Kafka's default level.
     pub fn of(codec: Codec) -> Compression {
         let level = match codec {
             Codec::None | Codec::Snappy => 0,
@@ -118,13 +117,12 @@ impl Compression {
         Compression { codec, level }
     }
 
-    /// With a level in the sense of `compression.gzip.level` (1 to 9, or -1 for the default),
-    /// `compression.lz4.level` (1 to 17) or `compression.zstd.level` (-131072 to 22). None and snappy
-    /// have no levels; theirs is ignored. lz4 accepts Kafka's levels and compresses equally at all of
-    /// them.
+    /// Returns `codec` at a level as defined by `compression.gzip.level` (1 to 9, or -1 for the default),
+    /// `compression.lz4.level` (1 to 17) or `compression.zstd.level` (-131072 to 22). The level is ignored for none and
+    /// snappy. lz4 accepts Kafka's levels but compresses the same at all of them.
     ///
     /// # Errors
-    /// A level that the codec does not have.
+    /// The level is outside the codec's range.
     pub fn with_level(codec: Codec, level: i32) -> Result<Compression, LevelOutOfRange> {
         let (min, max) = match codec {
             Codec::None | Codec::Snappy => return Ok(Compression::of(codec)),
@@ -145,31 +143,31 @@ impl Compression {
         }
     }
 
-    /// The codec.
+    /// Returns the codec.
     pub fn codec(self) -> Codec {
         self.codec
     }
 
-    /// The level; without meaning for none and snappy.
+    /// Returns the level, which is meaningless for none and snappy.
     pub fn level(self) -> i32 {
         self.level
     }
 }
 
-/// What reading a compressed batch may cost.
+/// Resource limits for decompressing a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// All records of a batch together, decompressed. Bounds time, and snappy's and zstd's memory.
+    /// The maximum decompressed size of all records in a batch. Limits CPU time, and memory for snappy and zstd.
     pub decompressed_bytes_max: u64,
-    /// One record in [`crate::RecordStream`], which puts a record together in memory. Checking a batch
-    /// holds no record and has no such limit.
+    /// The maximum size of one record in [`crate::RecordStream`], which assembles each record in memory. Validation
+    /// does not buffer records, so this limit does not apply to it.
     pub record_bytes_max: usize,
-    /// The largest zstd window: 2 to this power. Memory is touched only as far as output goes.
+    /// The base-2 logarithm of the largest allowed zstd window. Window memory is only touched as output fills it.
     pub zstd_window_log_max: u32,
 }
 
 impl Default for Limits {
-    /// 128 MiB a batch, 64 MiB a record, and windows of 128 MiB, which zstd's level 22 asks for.
+    /// Returns limits of 128 MiB per batch, 64 MiB per record and a 128 MiB window, which zstd level 22 needs.
     fn default() -> Limits {
         Limits {
             decompressed_bytes_max: 128 << 20,
@@ -179,31 +177,31 @@ impl Default for Limits {
     }
 }
 
-/// Where a compressed batch comes from, which decides in how many ways it may be packed.
+/// The source of a compressed batch, which determines the format variants that are accepted.
 ///
-/// The formats know more than the decoders of Kafka's clients: Java's stops at lz4's linked blocks,
-/// librdkafka's at a second gzip member. `testdata/codec-variants.txt` says who reads what.
+/// The compression formats allow more than Kafka clients can decode: Java fails on linked lz4 blocks, and librdkafka on
+/// a second gzip member. `testdata/codec-variants.txt` lists which client reads which variant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
-    /// A producer sends it: it has to be packed in a way that every client reads.
+    /// A produce request. Only variants that every client can read are accepted.
     Producer,
-    /// A log holds it: whatever the format knows is read, since it was acknowledged once.
+    /// A log. Every valid variant is accepted, because the batch has already been acknowledged.
     Log,
 }
 
-/// Chunks decompressed at a time where the codec leaves the choice to us.
+/// The output chunk size for codecs that do not dictate one.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// A chunk's room in a buffer that another codec may have made larger.
+/// Returns the first `CHUNK_BYTES` of `buffer`, growing it if needed. Another codec may have left the buffer larger.
 fn chunk_room(buffer: &mut Vec<u8>) -> &mut [u8] {
     if buffer.len() < CHUNK_BYTES {
         buffer.resize(CHUNK_BYTES, 0);
     }
-    buffer.get_mut(..CHUNK_BYTES).expect("just made as long")
+    buffer.get_mut(..CHUNK_BYTES).expect("the buffer was just resized")
 }
 
-/// One codec's reader. `advance` makes the next chunk and returns its length, 0 at the end;
-/// `chunk` lends it.
+/// A codec-specific decoder. `advance` decompresses the next chunk and returns its length, or 0 at the end; `chunk`
+/// borrows that chunk.
 enum Source<'a> {
     Plain(&'a [u8]),
     Gzip(Box<gzip::GzipSource<'a>>),
@@ -212,7 +210,7 @@ enum Source<'a> {
     Zstd(zstd::ZstdSource<'a>),
 }
 
-/// Reads a batch's records' bytes, decompressed, chunk by chunk.
+/// A streaming decompressor for the records section of a batch.
 pub struct Decompressor<'a> {
     source: Source<'a>,
     at: usize,
@@ -222,10 +220,10 @@ pub struct Decompressor<'a> {
 }
 
 impl<'a> Decompressor<'a> {
-    /// Over `payload`, the batch's bytes after its header.
+    /// Creates a decompressor for `payload`, the bytes after the batch header.
     ///
     /// # Errors
-    /// `Decompress` where the first bytes cannot be the codec's.
+    /// `Decompress` if the first bytes are invalid for the codec.
     pub fn new(
         codec: Codec,
         payload: &'a [u8],
@@ -251,7 +249,7 @@ impl<'a> Decompressor<'a> {
             Codec::Lz4 => Source::Lz4(lz4::Lz4Source::new(payload, origin, decoding)),
             Codec::Zstd => Source::Zstd(zstd::ZstdSource::new(payload, limits, decoding)?),
         };
-        // What is not compressed is one chunk, bounded by the frame it came in.
+        // An uncompressed payload is a single chunk, whose size is limited by the frame it arrived in.
         let len = if codec == Codec::None {
             payload.len()
         } else {
@@ -266,11 +264,11 @@ impl<'a> Decompressor<'a> {
         })
     }
 
-    /// What has been decompressed and not consumed; decompresses the next chunk if there is none.
-    /// Empty only at the end.
+    /// Returns the decompressed bytes not yet consumed, decompressing the next chunk if there are none. The result is
+    /// empty only at the end of the input.
     ///
     /// # Errors
-    /// `Decompress` for bytes that are not the codec's, `DecompressedTooLarge` at the limit.
+    /// `Decompress` for invalid input; `DecompressedTooLarge` if the output exceeds the limit.
     #[inline]
     pub fn fill(&mut self) -> Result<&[u8], RecordError> {
         if self.at == self.len && !matches!(self.source, Source::Plain(_)) {
@@ -279,14 +277,14 @@ impl<'a> Decompressor<'a> {
         Ok(self.buffered())
     }
 
-    /// Never inlined: each place that reads records would carry all four codecs.
+    /// Decompresses the next chunk. Never inlined, because every call site would get a copy of all four codecs.
     #[inline(never)]
     fn next_chunk(&mut self) -> Result<(), RecordError> {
         let left = self.bytes_max - self.produced;
         self.at = 0;
         self.len = 0;
         let len = match &mut self.source {
-            Source::Plain(_) => unreachable!("plain bytes are one chunk"),
+            Source::Plain(_) => unreachable!("an uncompressed payload is a single chunk"),
             Source::Gzip(source) => source.advance()?,
             Source::Snappy(source) => source.advance(left)?,
             Source::Lz4(source) => source.advance()?,
@@ -302,7 +300,7 @@ impl<'a> Decompressor<'a> {
         Ok(())
     }
 
-    /// What [`Decompressor::fill`] has decompressed and nobody consumed.
+    /// Returns the bytes that [`Decompressor::fill`] has decompressed and that are not yet consumed.
     pub(crate) fn buffered(&self) -> &[u8] {
         let chunk = match &self.source {
             Source::Plain(payload) => payload,
@@ -313,22 +311,22 @@ impl<'a> Decompressor<'a> {
         };
         chunk
             .get(self.at..self.len)
-            .expect("a chunk is as long as its source said")
+            .expect("the chunk has the length that the decoder reported")
     }
 
-    /// Takes `bytes` of what [`Decompressor::fill`] lent.
+    /// Marks the first `bytes` bytes returned by [`Decompressor::fill`] as consumed.
     ///
     /// # Panics
-    /// If that is more than it lent.
+    /// If `bytes` is more than `fill` returned.
     pub fn consume(&mut self, bytes: usize) {
         assert!(
             bytes <= self.len - self.at,
-            "only what was lent can be consumed"
+            "cannot consume more bytes than `fill` returned"
         );
         self.at += bytes;
     }
 
-    /// [`Decompressor::consume`], and lends what was consumed once more.
+    /// Like [`Decompressor::consume`], but also returns the consumed bytes.
     pub(crate) fn take(&mut self, bytes: usize) -> &[u8] {
         self.consume(bytes);
         let (at, end) = (self.at - bytes, self.at);
@@ -341,7 +339,7 @@ impl<'a> Decompressor<'a> {
         };
         chunk
             .get(at..end)
-            .expect("a chunk is as long as its source said")
+            .expect("the chunk has the length that the decoder reported")
     }
 }
 
@@ -354,7 +352,7 @@ impl fmt::Debug for Decompressor<'_> {
     }
 }
 
-/// Appends `payload`, packed, to `out`.
+/// Compresses `payload` and appends the result to `out`.
 pub fn compress(
     compression: Compression,
     payload: &[u8],
@@ -367,7 +365,7 @@ pub fn compress(
     compressor.finish();
 }
 
-/// Packs what is written to it onto the end of a buffer.
+/// A streaming compressor that appends to a buffer.
 pub(crate) enum Compressor<'a> {
     Plain(&'a mut Vec<u8>),
     Gzip(gzip::GzipSink<'a>),
@@ -401,7 +399,7 @@ impl<'a> Compressor<'a> {
         }
     }
 
-    /// How long the buffer is by now, the codec's inner buffers not counted.
+    /// Returns the current length of the output buffer, excluding bytes still buffered inside the codec.
     pub(crate) fn out_len(&self) -> usize {
         match self {
             Compressor::Plain(out) => out.len(),
@@ -423,7 +421,7 @@ impl<'a> Compressor<'a> {
     }
 }
 
-/// Cuts what is written into blocks of `N` bytes, keeping in `pending` what does not fill one.
+/// Calls `block` for each complete block of `N` bytes and keeps the remainder in `pending` for the next call.
 fn in_blocks<const N: usize>(
     pending: &mut Vec<u8>,
     mut bytes: &[u8],

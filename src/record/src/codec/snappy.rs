@@ -1,11 +1,11 @@
-//! snappy, as Java's `SnappyOutputStream` frames it (a 16-byte header, then length-prefixed blocks), and
-//! bare blocks, which librdkafka writes. We write Java's framing.
+//! The snappy codec. Decodes both the framing of Java's `SnappyOutputStream` (a 16-byte header, then length-prefixed
+//! blocks) and the unframed blocks that librdkafka writes. Encodes with Java's framing.
 //!
-//! librdkafka does not read a second header among the blocks, nor aiokafka a header of another version, so
-//! a producer may not send them; a log may hold them.
+//! librdkafka cannot read a second header between blocks, and aiokafka cannot read other header versions, so both are
+//! rejected from producers but accepted in batches already in a log.
 //!
-//! Memory: one block's output. A block states its output's length, which is believed only as far as
-//! snappy can expand: the shortest element of 3 bytes yields at most 64.
+//! Memory use is one block's output. A block's declared output length is trusted only up to snappy's maximum expansion:
+//! 64 bytes from a 3-byte element.
 
 use super::{Codec, Origin};
 use crate::error::RecordError;
@@ -18,10 +18,10 @@ const HEADER: [u8; 16] = [
 const MAGIC_BYTES: usize = 8;
 /// Java's block size.
 const BLOCK_BYTES: usize = 32 << 10;
-/// 64 bytes from 3, rounded up.
+/// The maximum expansion ratio: 64 bytes from 3, rounded up.
 const EXPANSION_MAX: usize = 22;
 
-/// Reads block after block.
+/// A decoder that decompresses one block at a time.
 pub(super) struct SnappySource<'a> {
     rest: &'a [u8],
     origin: Origin,
@@ -40,10 +40,10 @@ impl<'a> SnappySource<'a> {
         let rest = if framed {
             let (header, rest) = payload
                 .split_first_chunk()
-                .ok_or_else(|| Codec::Snappy.error("the bytes end inside the header"))?;
-            // Java has written no other version, and reads any.
+                .ok_or_else(|| Codec::Snappy.error("truncated header"))?;
+            // The Java client has only ever written this version, although it reads any.
             if origin == Origin::Producer && *header != HEADER {
-                return Err(Codec::Snappy.error("a version that not all clients read"));
+                return Err(Codec::Snappy.error("header version is not supported by all clients"));
             }
             rest
         } else {
@@ -58,17 +58,18 @@ impl<'a> SnappySource<'a> {
         })
     }
 
-    /// `bytes_max`: what may still be produced; a block claiming more is refused unread.
+    /// Decompresses the next block and returns its length. `bytes_max` is the remaining output limit; for a block that
+    /// declares more, the declared length is returned without decompressing.
     pub(super) fn advance(&mut self, bytes_max: u64) -> Result<usize, RecordError> {
         while !self.rest.is_empty() {
             let block = self.take_block()?;
             let len = snap::raw::decompress_len(block).map_err(error)?;
             if len as u64 > bytes_max {
-                // The caller refuses what is over its limit, and names it.
+                // The caller rejects the oversized length and reports the limit.
                 return Ok(len);
             }
             if len > block.len().saturating_mul(EXPANSION_MAX) {
-                return Err(Codec::Snappy.error("a block claims more than it can hold"));
+                return Err(Codec::Snappy.error("declared block length exceeds the maximum expansion ratio"));
             }
             if self.chunk.len() < len {
                 self.chunk.resize(len, 0);
@@ -85,7 +86,7 @@ impl<'a> SnappySource<'a> {
         if !self.framed {
             return Ok(std::mem::take(&mut self.rest));
         }
-        // A second header may follow where streams were put together. Without this it is a negative length.
+        // Concatenated streams contain a second header, which would otherwise parse as a negative block length.
         if self.origin == Origin::Log
             && let Some((header, rest)) = self.rest.split_first_chunk::<16>()
             && header.first_chunk::<MAGIC_BYTES>() == HEADER.first_chunk()
@@ -93,7 +94,7 @@ impl<'a> SnappySource<'a> {
             self.rest = rest;
             return Ok(EMPTY_BLOCK);
         }
-        let truncated = || Codec::Snappy.error("the bytes end inside a block");
+        let truncated = || Codec::Snappy.error("truncated block");
         let (len, rest) = self.rest.split_first_chunk().ok_or_else(truncated)?;
         let len = usize::try_from(i32::from_be_bytes(*len))
             .map_err(|_| Codec::Snappy.error("negative block length"))?;
@@ -107,14 +108,14 @@ impl<'a> SnappySource<'a> {
     }
 }
 
-/// A block that decompresses to nothing.
+/// A block that decompresses to zero bytes.
 const EMPTY_BLOCK: &[u8] = &[0];
 
 fn error(error: snap::Error) -> RecordError {
     Codec::Snappy.error(error.to_string())
 }
 
-/// Writes Java's framing.
+/// An encoder that writes the Java client's framing.
 pub(crate) struct SnappySink<'a> {
     encoder: snap::raw::Encoder,
     out: &'a mut Vec<u8>,
@@ -155,10 +156,10 @@ fn put_block(encoder: &mut snap::raw::Encoder, block: &[u8], out: &mut Vec<u8>) 
     let (prefix, body) = out
         .get_mut(at..)
         .and_then(|slot| slot.split_first_chunk_mut::<4>())
-        .expect("the slot was just made");
+        .expect("the buffer was just resized");
     let len = encoder
         .compress(block, body)
-        .expect("the slot is as large as the worst case");
+        .expect("the buffer fits the worst-case output");
     *prefix = (len as u32).to_be_bytes();
     out.truncate(at + 4 + len);
 }

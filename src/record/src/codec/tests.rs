@@ -38,7 +38,7 @@ fn unpacked(codec: Codec, bytes: &[u8]) -> Result<Vec<u8>, RecordError> {
     unpacked_in(codec, bytes, &Limits::default(), &mut Workspace::new())
 }
 
-/// Bytes that compress somewhat.
+/// Returns `len` moderately compressible bytes.
 fn sample(len: usize) -> Vec<u8> {
     let mut x = 1u32;
     (0..len)
@@ -149,7 +149,7 @@ fn bytes_cut_off_are_an_error_or_too_few() {
         let packed = packed(Compression::of(codec), &bytes);
         let ends = (1..100).chain(packed.len() - 100..packed.len());
         for end in ends {
-            // Snappy has no end mark: a cut between blocks is seen by the record count.
+            // Snappy has no end marker, so truncation between blocks is only detected by the record count.
             let Ok(short) = unpacked(codec, &packed[..end]) else {
                 continue;
             };
@@ -227,7 +227,7 @@ fn lz4_frames_of_all_flags_and_block_sizes_come_back() {
 
 #[test]
 fn lz4_linked_blocks_refer_across_many_small_blocks() {
-    // Flushing makes blocks far smaller than the history they refer to.
+    // Flushing creates blocks that are much smaller than the history they refer to.
     let bytes = sample(200_000);
     let info = FrameInfo::new().block_mode(BlockMode::Linked);
     let mut encoder = FrameEncoder::with_frame_info(info, Vec::new());
@@ -270,7 +270,7 @@ fn snappy_without_framing_is_read() {
 
 #[test]
 fn a_snappy_block_s_claim_is_not_believed() {
-    // It claims 100 MB and then 4 GB, and holds 5 bytes.
+    // The block declares 100 MB, then 4 GB, of output but has only a few bytes.
     for claim in [
         &[0x80, 0xc2, 0xd7, 0x2f][..],
         &[0xff, 0xff, 0xff, 0xff, 0x0f],
@@ -278,7 +278,7 @@ fn a_snappy_block_s_claim_is_not_believed() {
         let mut workspace = Workspace::new();
         let block = [claim, &[0, b'x']].concat();
         assert!(unpacked_in(Codec::Snappy, &block, &Limits::default(), &mut workspace).is_err());
-        assert_eq!(workspace.held_bytes(), 0, "nothing was allocated for it");
+        assert_eq!(workspace.held_bytes(), 0, "the declared length should not be allocated");
     }
 }
 
@@ -309,13 +309,13 @@ fn a_zstd_window_over_the_limit_is_refused() {
     assert_eq!(error.kind(), ErrorKind::InvalidRecord);
 }
 
-/// Memory that reading 100 MB of zeros may hold.
+/// Returns the memory limit for decompressing 100 MB of zeros.
 fn held_bytes_max(codec: Codec) -> usize {
     match codec {
         Codec::None => 0,
         Codec::Gzip | Codec::Snappy => 64 << 10,
         Codec::Lz4 => 128 << 10,
-        // Context, window of level 3 and chunk.
+        // The context, the level 3 window and one chunk.
         Codec::Zstd => 3 * MIB,
     }
 }
@@ -343,7 +343,7 @@ fn a_bomb_stops_at_the_limit_with_little_memory() {
     let mut workspace = Workspace::new();
     let block = snap::raw::Encoder::new().compress_vec(&zeros).unwrap();
     assert!(unpacked_in(Codec::Snappy, &block, &limits, &mut workspace).is_err());
-    assert_eq!(workspace.held_bytes(), 0, "a bare block is refused unread");
+    assert_eq!(workspace.held_bytes(), 0, "an oversized unframed block should be rejected without allocating");
 }
 
 #[test]

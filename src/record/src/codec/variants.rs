@@ -1,5 +1,5 @@
-//! Every variant of every codec, by `testdata/codec-variants.txt`: what is acknowledged can be read by
-//! every client, and what a log has from before can be read here.
+//! Tests every codec format variant in `testdata/codec-variants.txt`: each variant accepted from producers must be
+//! readable by every client, and variants already in a log must stay readable.
 
 use super::{Codec, Decompressor, Limits, Origin};
 use crate::builder::{BatchBuilder, NewRecord};
@@ -27,7 +27,7 @@ fn variants() -> impl Iterator<Item = Variant> {
     rows.map(|row| {
         let columns: Vec<&str> = row.split(" |").map(str::trim).collect();
         let [codec, name, readers, verdict, bytes] = columns[..] else {
-            panic!("five columns: {row}");
+            panic!("expected five columns: {row}");
         };
         let digits = bytes.as_bytes().chunks(2);
         let byte = |digits| u8::from_str_radix(std::str::from_utf8(digits).unwrap(), 16).unwrap();
@@ -44,7 +44,7 @@ fn variants() -> impl Iterator<Item = Variant> {
     })
 }
 
-/// A batch of one record `k`=`v` whose packed part is `payload`.
+/// Returns a batch of one record, `k`=`v`, whose compressed records section is `payload`.
 fn batch(codec: Codec, payload: &[u8]) -> Vec<u8> {
     let record = NewRecord {
         key: Some(b"k"),
@@ -96,7 +96,7 @@ fn check(codec: Codec) {
         );
         assert!(
             produced.is_err() || variant.readers == "KJLFA",
-            "{codec}, {name}: acknowledged, and not all clients read it"
+            "{codec}, {name}: accepted although not all clients can read it"
         );
     }
     assert!(counts[0] >= 4 && counts[2] >= 10, "{codec}: {counts:?}");

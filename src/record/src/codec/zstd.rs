@@ -1,5 +1,5 @@
-//! zstd. Memory: the 64 KiB chunk, a context of about 160 KiB, and the frame's window, whose size is
-//! refused beyond [`Limits::zstd_window_log_max`] and whose pages are touched only as output fills them.
+//! The zstd codec. Memory use is a 64 KiB output chunk, a context of about 160 KiB and the frame's window. Windows
+//! larger than [`Limits::zstd_window_log_max`] are rejected, and window pages are only touched as output fills them.
 
 use zstd::zstd_safe::{
     self, CCtx, CParameter, DCtx, DParameter, InBuffer, OutBuffer, ResetDirective, get_error_name,
@@ -10,13 +10,13 @@ use super::{CHUNK_BYTES, Codec, Limits, chunk_room};
 use crate::error::RecordError;
 use crate::workspace::{Decoding, Encoding};
 
-/// Reads one frame after another.
+/// A decoder for a sequence of zstd frames.
 pub(super) struct ZstdSource<'a> {
     context: &'a mut DCtx<'static>,
     input: InBuffer<'a>,
     input_len: usize,
     chunk: &'a mut [u8],
-    /// Whether the input so far ends with a frame.
+    /// Whether the input consumed so far ends at a frame boundary.
     frame_ended: bool,
 }
 
@@ -59,7 +59,7 @@ impl<'a> ZstdSource<'a> {
                 return Ok(produced);
             }
             if self.input.pos() == at {
-                return Err(Codec::Zstd.error("the bytes end inside a frame"));
+                return Err(Codec::Zstd.error("truncated frame"));
             }
         }
     }
@@ -73,7 +73,7 @@ fn error(code: zstd_safe::ErrorCode) -> RecordError {
     Codec::Zstd.error(get_error_name(code))
 }
 
-/// Writes one frame.
+/// An encoder that writes one frame.
 pub(crate) struct ZstdSink<'a> {
     context: &'a mut CCtx<'static>,
     out: &'a mut Vec<u8>,

@@ -1,6 +1,6 @@
-//! CRC-32C of some KiB, in three lanes of a fixed length (Gopal et al., "Fast CRC Computation for iSCSI Polynomial
-//! Using CRC32 Instruction", 2011). Without AVX-512 `crc_fast` fits its lanes to each input and computes the
-//! constants that join them, which is half of its time at 1 KiB.
+//! CRC-32C for inputs of a few KiB, computed in three fixed-length lanes (Gopal et al., "Fast CRC Computation for iSCSI
+//! Polynomial Using CRC32 Instruction", 2011). Without AVX-512, `crc_fast` sizes its lanes for each input and computes
+//! the constants that combine them, which takes half of its time at 1 KiB.
 
 use std::arch::x86_64::{
     _mm_clmulepi64_si128, _mm_crc32_u8, _mm_crc32_u64, _mm_cvtsi64_si128, _mm_cvtsi128_si64,
@@ -9,11 +9,11 @@ use std::sync::LazyLock;
 
 use super::{ONE, POLYNOMIAL};
 
-/// From here on the library is as fast.
+/// The input size above which `crc_fast` is equally fast.
 const BYTES_MAX: usize = 16 << 10;
 const LANE_WORDS: usize = 14;
 
-/// `None` where the library does as well.
+/// Returns the CRC-32C of `bytes`, or `None` if the caller should use `crc_fast` for this input size or CPU.
 pub(super) fn crc32c(bytes: &[u8]) -> Option<u32> {
     static CAN_AND_PAYS: LazyLock<bool> = LazyLock::new(|| {
         is_x86_feature_detected!("sse4.2")
@@ -21,7 +21,7 @@ pub(super) fn crc32c(bytes: &[u8]) -> Option<u32> {
             && !(is_x86_feature_detected!("avx512vl") && is_x86_feature_detected!("vpclmulqdq"))
     });
     let suits = bytes.len() <= BYTES_MAX && *CAN_AND_PAYS;
-    // SAFETY: `CAN_AND_PAYS` has found the two features, which are all that the function demands.
+    // SAFETY: `CAN_AND_PAYS` has detected SSE4.2 and PCLMULQDQ, the function's only requirements.
     suits.then(|| unsafe { in_lanes(bytes) })
 }
 
@@ -47,7 +47,8 @@ fn in_lanes(bytes: &[u8]) -> u32 {
     !rest.iter().fold(crc, |crc, byte| _mm_crc32_u8(crc, *byte))
 }
 
-/// The factor that moves a checksum past so many lanes. Multiplying and reducing add 33 to the exponent.
+/// Returns the factor that shifts a checksum past `lanes` lanes. The multiplication and reduction add 33 to the
+/// exponent.
 const fn shift_factor(lanes: usize) -> u64 {
     let (mut power, mut exponent) = (ONE, 33);
     while exponent < lanes * LANE_WORDS * 64 {

@@ -35,7 +35,7 @@ fn check_with(bytes: &[u8], rules: &ValidationRules) -> Result<Validated, Record
     validate(bytes, rules, NOW, &mut Workspace::new())
 }
 
-/// The batch with another header and a checksum that fits.
+/// Returns the batch with a modified header and a recomputed checksum.
 fn with_header(bytes: &[u8], change: impl FnOnce(&mut BatchHeader)) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
     let mut header = BatchHeader::parse(&bytes).unwrap();
@@ -44,7 +44,7 @@ fn with_header(bytes: &[u8], change: impl FnOnce(&mut BatchHeader)) -> Vec<u8> {
     bytes
 }
 
-/// A batch of one record with these bytes after the header, and a checksum that fits.
+/// Returns a batch that declares one record, with `records` as its payload and a valid checksum.
 fn with_records(records: &[u8]) -> Vec<u8> {
     let mut bytes = BatchBuilder::new().record(value(b"")).build().to_vec();
     bytes.truncate(HEADER_BYTES);
@@ -73,7 +73,7 @@ fn nothing_and_parts_of_a_batch_are_refused() {
         assert_eq!(
             error.kind(),
             ErrorKind::InvalidRecord,
-            "Kafka finds no batch there"
+            "Kafka treats a truncated batch as missing"
         );
     }
 }
@@ -262,7 +262,7 @@ fn producer_fields_must_go_together() {
     assert!(check(&batch().producer(7, 0, 0).build()).is_ok());
     assert!(
         check(&batch().producer(-1, 5, 5).build()).is_ok(),
-        "Kafka does not look at them then"
+        "Kafka ignores epoch and sequence without a producer id"
     );
 }
 
@@ -272,7 +272,7 @@ fn offset_deltas_count_from_0() {
         let good = batch().compression(Compression::of(codec)).build();
         assert!(check(&good).is_ok());
     }
-    // The record: length, attributes, timestamp delta 0, offset delta 1 (zigzag 2), null, null, none.
+    // Fields: length, attributes, timestamp delta 0, offset delta 1 (zigzag 2), null key, null value, no headers.
     let bytes = with_records(&[12, 0, 0, 2, 1, 1, 0]);
     assert_eq!(
         check(&bytes),
@@ -285,7 +285,7 @@ fn offset_deltas_count_from_0() {
 
 #[test]
 fn garbage_under_a_right_checksum_is_an_invalid_record() {
-    // Each a record of which something is wrong; varints are zigzag: 1 is -1, 2 is 1.
+    // Each case is a malformed record. Varints are zigzag encoded: 1 means -1, and 2 means 1.
     let cases: [(&[u8], &str); 14] = [
         (&[], "no length"),
         (&[1], "negative length"),
@@ -316,7 +316,7 @@ fn garbage_under_a_right_checksum_is_an_invalid_record() {
     assert!(check(&with_records(&[12, 0, 0, 0, 1, 1, 0])).is_ok());
     assert!(
         check(&with_records(&[14, 0, 0x80, 0, 0, 1, 1, 0])).is_ok(),
-        "a padded varint is Kafka's taste too"
+        "Kafka accepts padded varints"
     );
 }
 
@@ -370,7 +370,7 @@ fn timestamps_outside_the_window_are_refused_record_by_record() {
     };
     assert!(
         check_with(&built(&[NOW - 11]), &broker).is_ok(),
-        "the broker's time replaces it anyway"
+        "LogAppendTime should skip the range check"
     );
 }
 
@@ -501,6 +501,6 @@ fn a_batch_that_its_topic_s_codec_makes_too_large_is_refused() {
     assert_eq!(error.kind(), ErrorKind::MessageTooLarge);
     assert!(
         matches!(error, RecordError::TooLarge { bytes, .. } if bytes < 400_000),
-        "noticed on the way"
+        "recompression should stop soon after the limit"
     );
 }

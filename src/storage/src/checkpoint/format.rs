@@ -1,4 +1,4 @@
-//! The bytes of a checkpoint group.
+//! On-disk format of a checkpoint record.
 
 use bytes::Bytes;
 use tailwater_shards::DmaBuf;
@@ -11,7 +11,7 @@ use crate::log::PartitionRecord;
 const GROUP_MAGIC: u32 = 0x5457_6370;
 pub(crate) const GROUP_HEADER_BYTES: usize = 48;
 
-/// Where the WAL of a past generation ends.
+/// The final end LSN of one shard's WAL from a previous generation. Nothing beyond it is ever replayed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Seal {
     pub(crate) generation: Generation,
@@ -19,26 +19,27 @@ pub(crate) struct Seal {
     pub(crate) end_lsn: u64,
 }
 
-/// One checkpoint.
+/// One checkpoint in a checkpoint file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Group {
-    /// Replay of this shard's WAL begins with the file that starts here.
+    /// Start LSN of the file at which replay of this shard's WAL begins.
     pub(crate) replay_lsn: u64,
-    /// Every commit that begins below was durable.
+    /// Every WAL batch that starts below this LSN was durable.
     pub(crate) durable_lsn: u64,
-    /// Nothing of generations below is needed any more.
+    /// Files of generations below this one are no longer needed.
     pub(crate) retired_below: Generation,
-    /// Shard 0: where the WALs end that are still needed.
+    /// Shard 0 only: the end LSNs of the previous generations' WALs that are still needed.
     pub(crate) seals: Vec<Seal>,
-    /// Shard 0: the metadata up to this number of entries.
+    /// Shard 0 only: the number of metadata entries that the metadata snapshot covers, and the snapshot.
     pub(crate) metadata: Option<(u64, Bytes)>,
     pub(crate) partitions: Vec<PartitionRecord>,
 }
 
-/// A group's header.
+/// Header of a checkpoint record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct GroupHeader {
-    /// That of the file when the group was written: what an earlier use left behind has another.
+    /// The file's counter when the record was written. Stale records from an earlier use of the file have a different
+    /// counter.
     pub(crate) counter: u64,
     pub(crate) seq: u64,
     pub(crate) body_len: u32,
@@ -79,13 +80,13 @@ impl GroupHeader {
         into.copy_from_slice(&w.0);
     }
 
-    /// Bytes of the group in its file.
+    /// Returns the record's size on disk in bytes, including padding.
     pub(crate) fn total(&self) -> usize {
         blocks(GROUP_HEADER_BYTES + self.body_len as usize)
     }
 }
 
-/// Where a commit begins or ends: at a block.
+/// Reads an LSN, rejecting values that are not block-aligned.
 fn lsn(r: &mut Reader<'_>) -> Option<u64> {
     r.u62().filter(|lsn| lsn.is_multiple_of(BLOCK))
 }
@@ -96,7 +97,7 @@ impl Group {
         w.u64(self.replay_lsn);
         w.u64(self.durable_lsn);
         w.u64(self.retired_below.0);
-        w.u32(u32::try_from(self.seals.len()).expect("one a shard and generation"));
+        w.u32(u32::try_from(self.seals.len()).expect("there is at most one seal per shard and generation"));
         for seal in &self.seals {
             w.u64(seal.generation.0);
             w.u16(seal.shard);
@@ -117,7 +118,7 @@ impl Group {
         w
     }
 
-    /// The group's bytes after `skip` bytes of zeros, in whole blocks.
+    /// Encodes the record after `skip` zero bytes, padded to whole blocks.
     pub(crate) fn encode(&self, counter: u64, seq: u64, skip: usize) -> DmaBuf {
         let body = self.body();
         let mut buf = DmaBuf::zeroed(skip + blocks(GROUP_HEADER_BYTES + body.len()));
@@ -133,7 +134,7 @@ impl Group {
         buf
     }
 
-    /// Reads the group whose header is at the start of `bytes`.
+    /// Decodes the record whose header is at the start of `bytes`.
     pub(crate) fn decode(header: &GroupHeader, bytes: &[u8]) -> Option<Self> {
         let body = bytes
             .get(GROUP_HEADER_BYTES..)?

@@ -1,9 +1,10 @@
-//! Checkpoints: what a start needs besides the WAL, in two files a shard that take turns.
+//! Checkpoints: the state that recovery needs in addition to the WAL. Each shard alternates between two checkpoint
+//! files.
 //!
-//! A file is a header block and groups. A group is one checkpoint: it counts when all of it is
-//! there under its checksum. The first group of a file names every partition; those after it
-//! only the ones that have changed. When a file has grown to twice what is alive, the other file
-//! is written anew, and until its first group is durable this one stays the one that counts.
+//! A file consists of a header block followed by checkpoint records. A record takes effect only if it is complete and
+//! its checksum matches. The first record of a file is a full checkpoint that lists every partition; later records are
+//! incremental and list only changed partitions. When a file grows to twice the size of its full checkpoint, the other
+//! file is rewritten. The old file stays authoritative until the first record of the new one is durable.
 
 pub(crate) mod format;
 pub(crate) mod reader;

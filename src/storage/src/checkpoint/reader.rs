@@ -1,4 +1,4 @@
-//! Reads the checkpoints that a start finds.
+//! Reads checkpoint files during recovery.
 #![deny(clippy::indexing_slicing)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,21 +16,22 @@ use crate::file_header::{FileHeader, HeaderProblem, Kind};
 use crate::ids::{Generation, TopicPartition};
 use crate::patience::read_whole;
 
-/// The groups of one file that counts, oldest first.
+/// The valid records of one checkpoint file, oldest first.
 #[derive(Debug)]
 pub(crate) struct Slot {
     pub(crate) counter: u64,
     pub(crate) groups: Vec<Group>,
-    /// Where in the file something follows that is no group of it.
+    /// File position of non-zero trailing bytes that are not a valid record, if any.
     pub(crate) rest: Option<u64>,
     pub(crate) path: PathBuf,
-    /// The generation that wrote it, and its shard.
+    /// The generation that wrote the file.
     pub(crate) generation: Generation,
     pub(crate) shard: u16,
 }
 
-/// What of the checkpoints does not hold: torn when it was written, or rotten since. The WAL tells
-/// which: its commits name the checkpoint that counted, and what it has freed is gone.
+/// A checkpoint that failed validation, because of either a torn write or later corruption. Recovery uses the WAL to
+/// tell which: each WAL batch references the last durable checkpoint, and files freed by a durable checkpoint are
+/// missing.
 #[derive(Debug)]
 pub(crate) struct Doubtful {
     pub(crate) generation: Generation,
@@ -40,12 +41,13 @@ pub(crate) struct Doubtful {
 }
 
 impl Slot {
-    /// The number of the last group that is whole.
+    /// Returns the checkpoint number of the last complete record.
     pub(crate) fn number(&self) -> u64 {
         number(self.counter, self.groups.len() as u64)
     }
 
-    /// Drops the records of partitions that a later group has `named`, and adds its own to those.
+    /// Drops the entries of partitions in `named`, which a later checkpoint supersedes, and adds this file's partitions
+    /// to `named`.
     fn drop_superseded(&mut self, named: &mut BTreeSet<TopicPartition>) {
         for group in self.groups.iter_mut().rev() {
             let records = &mut group.partitions;
@@ -66,14 +68,14 @@ pub(crate) fn parse_name(name: &str) -> Option<(Generation, u16)> {
     (file_name(generation, shard, slot) == name).then_some((generation, shard))
 }
 
-/// The names of all checkpoint files, with what their names say.
+/// Lists all checkpoint files, grouped by the generation and shard in their names.
 pub(crate) async fn list(
     data_dir: &Path,
 ) -> Result<BTreeMap<(Generation, u16), Vec<PathBuf>>, StorageError> {
     let dir_path = directory(data_dir);
     let mut found: BTreeMap<_, Vec<_>> = BTreeMap::new();
     let exists = dir::exists(&dir_path).await;
-    if !exists.map_err(StorageError::io("cannot look for", &dir_path))? {
+    if !exists.map_err(StorageError::io("cannot check the existence of", &dir_path))? {
         return Ok(found);
     }
     let entries = dir::list(&dir_path)
@@ -90,8 +92,10 @@ pub(crate) async fn list(
     Ok(found)
 }
 
-/// Reads the file that counts of each generation and shard, oldest generation first. Only the last group that names
-/// a partition keeps its record: starts that end early each leave a checkpoint of all partitions.
+/// Reads the current checkpoint file of each generation and shard, oldest generation first.
+///
+/// Keeps only the newest entry of each partition, to bound memory: every short-lived run of the broker leaves a full
+/// checkpoint behind.
 pub(crate) async fn read_all(
     data_dir: &Path,
     cluster_id: Uuid,
@@ -111,13 +115,13 @@ pub(crate) async fn read_all(
                 Err(position) => invalid.push((path, position)),
             }
         }
-        // A first checkpoint may be torn, and so may one file while the other counts. But two
-        // files are there only once one of them counted.
+        // The very first checkpoint may be torn, and so may one file while the other is valid. But the second file is
+        // only created after the first was durable, so two invalid files mean corruption.
         if let (None, [(path, position), _]) = (&best, invalid.as_slice()) {
             return Err(StorageError::corrupt(
                 path,
                 *position,
-                "neither checkpoint of its shard is valid",
+                "both checkpoint files of the shard are invalid",
             ));
         }
         let torn = best
@@ -144,7 +148,8 @@ pub(crate) async fn read_all(
     Ok((slots, doubtful))
 }
 
-/// Reads one file; where it stops making sense if it does not count: its first group is not whole.
+/// Reads one checkpoint file. The inner error is the position of the first invalid data if the file has no complete
+/// first record.
 pub(crate) async fn read_slot(
     path: &Path,
     cluster_id: Uuid,
@@ -162,7 +167,7 @@ pub(crate) async fn read_slot(
         return Ok(Err(0));
     };
     if header.cluster_id != cluster_id || header.generation != generation || own_shard != shard {
-        let what = "it belongs to another data directory, generation or shard".to_owned();
+        let what = "checkpoint file belongs to another data directory, generation or shard".to_owned();
         return Err(StorageError::Foreign {
             path: path.into(),
             what,
@@ -174,7 +179,8 @@ pub(crate) async fn read_slot(
         groups.push(group);
         at = end;
     }
-    // A group after the bad one was written after the bad one was durable.
+    // A later record is only written once its predecessor is durable, so finding one proves that the invalid record is
+    // corrupt rather than torn.
     let mut later = at + BLOCK_BYTES;
     while later < bytes.len() {
         let header = bytes.get(later..).and_then(GroupHeader::decode);
@@ -182,7 +188,7 @@ pub(crate) async fn read_slot(
             .filter(|header| header.counter == counter && header.seq > groups.len() as u64)
             .is_some();
         if newer {
-            let what = "a checkpoint that had been durable is damaged";
+            let what = "a previously durable checkpoint is corrupt";
             return Err(StorageError::corrupt(path, at as u64, what));
         }
         later += BLOCK_BYTES;

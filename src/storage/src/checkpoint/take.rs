@@ -1,4 +1,4 @@
-//! Takes checkpoints: what has changed since the last one, and what has to be durable before the next.
+//! Takes checkpoints: tracks the changes since the last checkpoint and makes the WAL durable before writing the next.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -14,29 +14,29 @@ use crate::ids::{Generation, TopicPartition};
 use crate::log::{Log, PartitionRecord};
 use crate::storage::Shared;
 
-/// What a shard's next checkpoint has to say.
+/// Per-shard state that goes into the next checkpoint.
 pub(crate) struct Checkpointer {
-    /// Logs changed since the last checkpoint, each once.
+    /// Logs changed since the last checkpoint, without duplicates.
     pub(crate) changed: RefCell<Vec<TopicPartition>>,
     /// Logs dropped since the last checkpoint.
     pub(crate) dropped: RefCell<Vec<TopicPartition>>,
-    /// Logs dropped before it whose runs may still be in the WAL, each with where it ended then:
-    /// every full checkpoint names them until the WAL below is free. A log takes part once, so
-    /// they are fewer than the runs that the WAL has room for.
+    /// Logs dropped before the last checkpoint whose extents may still be in the WAL, each with the WAL's end LSN at
+    /// that time. Every full checkpoint lists them until the WAL below that LSN is freed. Each log appears once, so the
+    /// list is bounded by the number of extents that fit in the WAL.
     tombstones: RefCell<Vec<(TopicPartition, u64)>>,
     pub(crate) metadata: RefCell<Metadata>,
     pub(crate) seals: RefCell<Vec<Seal>>,
     retired_below: Cell<Generation>,
     writer: RefCell<Option<CheckpointWriter>>,
-    /// Held while a checkpoint is taken: one at a time.
+    /// Serializes checkpoints.
     turn: Semaphore,
 }
 
-/// Shard 0's metadata, as far as checkpoints care.
+/// Checkpoint state of the cluster metadata (shard 0 only).
 #[derive(Default)]
 pub(crate) struct Metadata {
     pub(crate) snapshot: Option<Rc<dyn Fn() -> Bytes>>,
-    /// The last snapshot of this generation covers the entries below this number.
+    /// This generation's last snapshot covers the entries below this number.
     covered: Option<u64>,
 }
 
@@ -55,15 +55,17 @@ impl Checkpointer {
     }
 }
 
-/// Whether metadata entries below this number are, or can be, in a snapshot.
+/// Returns whether the metadata entries below `end` are already in a snapshot or can be put in one.
 pub(crate) fn covers_metadata(shared: &Shared, end: u64) -> bool {
     let metadata = shared.checkpoints.metadata.borrow();
     end == 0 || metadata.snapshot.is_some() || metadata.covered.is_some_and(|had| had >= end)
 }
 
-/// Takes a checkpoint of what has changed. With `replay_lsn`, the WAL below it is free when this
-/// returns: the caller must free it, as this may use up the ring's reserve. Otherwise replay begins where
-/// it did, and `false` says that no checkpoint was taken because appends wait for a free file.
+/// Writes a checkpoint of the changes since the last one.
+///
+/// With `replay_lsn`, the WAL below that LSN is no longer needed on return, and the caller must free it, because this
+/// call may use up the WAL's reserved files. Without it, the replay start is unchanged, and `false` means that no
+/// checkpoint was taken because appends are waiting for a free WAL file.
 pub(crate) async fn checkpoint(
     shared: &Rc<Shared>,
     replay_lsn: Option<u64>,
@@ -71,7 +73,7 @@ pub(crate) async fn checkpoint(
 ) -> Result<bool, StorageError> {
     let _one = shared.checkpoints.turn.acquire(1).await;
     let taken = shared.checkpoints.writer.borrow_mut().take();
-    // The writer is gone only when shutdown has cancelled a checkpoint half way: the WAL has it all.
+    // The writer is missing only if shutdown cancelled a checkpoint midway. The WAL still has all the data.
     let Some(mut writer) = taken else {
         return Err(StorageError::ShuttingDown);
     };
@@ -117,7 +119,7 @@ async fn write_checkpoint(
         group.partitions.extend(buried);
     }
     let metadata_upto = take_metadata(shared, &mut group, full);
-    // What the records and the snapshots speak of has to be durable before they count.
+    // Everything that the checkpoint and its snapshots refer to must be durable before the checkpoint is written.
     let durable = match replay_lsn {
         Some(_) => shared.wal.drain().await.map(|()| true)?,
         None => shared.wal.durable_unless_starved().await?,
@@ -150,7 +152,7 @@ async fn write_checkpoint(
     Ok(true)
 }
 
-/// Remembers the logs dropped as long as their runs may be read again, and forgets the others.
+/// Adds tombstones for the `dropped` logs, and discards those whose extents can no longer be replayed.
 fn bury(shared: &Shared, dropped: Vec<TopicPartition>, group: &Group, wal_end: u64) {
     let mut tombstones = shared.checkpoints.tombstones.borrow_mut();
     tombstones.extend(dropped.into_iter().map(|tp| (tp, wal_end)));
@@ -158,7 +160,8 @@ fn bury(shared: &Shared, dropped: Vec<TopicPartition>, group: &Group, wal_end: u
     tombstones.retain(|(_, end)| has_past || *end > group.replay_lsn);
 }
 
-/// No checkpoint was taken: the next one has to name these logs.
+/// Restores the changed and dropped sets after a checkpoint was skipped or failed, so that the next one includes these
+/// logs.
 fn still_changed(shared: &Shared, changed: &[TopicPartition], dropped: Vec<TopicPartition>) {
     let logs = shared.logs.borrow();
     let known = changed.iter().filter_map(|tp| logs.get(tp));
@@ -166,7 +169,7 @@ fn still_changed(shared: &Shared, changed: &[TopicPartition], dropped: Vec<Topic
     shared.checkpoints.dropped.borrow_mut().extend(dropped);
 }
 
-/// Puts a metadata snapshot into the group if there is something new to say.
+/// Adds a metadata snapshot to the checkpoint if it is a full checkpoint or the metadata has changed.
 fn take_metadata(shared: &Shared, group: &mut Group, full: bool) -> Option<u64> {
     let (snapshot, covered) = {
         let metadata = shared.checkpoints.metadata.borrow();

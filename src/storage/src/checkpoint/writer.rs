@@ -12,7 +12,7 @@ use crate::fields::Writer;
 use crate::file_header::{FileHeader, Kind};
 use crate::ids::Generation;
 
-/// Below this size a file is not written anew, however little of it is alive.
+/// Size below which a checkpoint file is never rewritten, even if most of it is superseded.
 const REWRITE_BYTES_MIN: u64 = 256 << 10;
 
 pub(crate) fn directory(data_dir: &Path) -> PathBuf {
@@ -23,12 +23,12 @@ pub(crate) fn file_name(generation: Generation, shard: u16, slot: char) -> Strin
     format!("{:010}-{shard:05}.{slot}", generation.0)
 }
 
-/// Numbers rise from checkpoint to checkpoint of one generation and shard.
+/// Returns the checkpoint number, which increases with every checkpoint of one generation and shard.
 pub(crate) fn number(counter: u64, groups: u64) -> u64 {
     counter << 32 | groups
 }
 
-/// The slot of the file with this counter.
+/// Returns the file name suffix (`a` or `b`) for this file counter.
 pub(crate) fn slot(counter: u64) -> char {
     if counter % 2 == 1 { 'a' } else { 'b' }
 }
@@ -38,7 +38,7 @@ pub(crate) struct CheckpointWriter {
     cluster_id: Uuid,
     generation: Generation,
     shard: u16,
-    /// Of the file that counts; 0 before the first checkpoint.
+    /// Counter of the current file; 0 before the first checkpoint.
     counter: u64,
     seq: u64,
     file: Option<File>,
@@ -66,22 +66,22 @@ impl CheckpointWriter {
         }
     }
 
-    /// Whether the next group has to name every partition.
+    /// Returns whether the next checkpoint must be a full one that lists every partition.
     pub(crate) fn needs_full(&self) -> bool {
         self.counter == 0 || self.end > (2 * self.full_bytes).max(REWRITE_BYTES_MIN)
     }
 
-    /// The number of the checkpoint that counts: which file, and how many groups of it.
+    /// Returns the number of the latest checkpoint, made of the file counter and the file's record count.
     pub(crate) fn number(&self) -> u64 {
         number(self.counter, self.seq + 1)
     }
 
-    /// Writes a group; it counts when this returns. With `full` it names every partition and
-    /// begins the other file.
+    /// Writes a checkpoint durably. With `full`, the checkpoint must list every partition, and it starts the other
+    /// file.
     pub(crate) async fn write(&mut self, group: &Group, full: bool) -> Result<(), StorageError> {
         assert!(
             full || !self.needs_full(),
-            "the first group of a file is full"
+            "the first checkpoint of a file must be a full one"
         );
         if full {
             self.write_full(group).await
@@ -108,20 +108,21 @@ impl CheckpointWriter {
         .encode_into(&mut buf);
         let buf = buf.freeze();
         let file = open_or_create(&path).await?;
-        // Its lock is held until what is written through it has landed: the next start waits.
+        // The kernel holds the lock until in-flight writes complete, even after a kill, so the next startup waits for
+        // them.
         let locked = file
             .try_lock()
             .map_err(StorageError::io("cannot lock", &path))?;
         if !locked {
             return Err(StorageError::Locked { path });
         }
-        // What an earlier use left behind the new group would look like one that is damaged.
+        // Truncate first: stale data after the new record would look like a corrupt record.
         let written = match file.truncate(0).await {
             Ok(()) => write(&file, 0, &buf).await,
             Err(error) => Err(error),
         };
         if let Err(error) = written {
-            // Its lock has to be free when there is room and this is done again.
+            // Release the lock so that a retry can take it once disk space is available.
             file.close().await;
             return Err(StorageError::io("cannot write", &path)(error));
         }
@@ -140,7 +141,7 @@ impl CheckpointWriter {
 
     async fn write_more(&mut self, group: &Group) -> Result<(), StorageError> {
         let buf = group.encode(self.counter, self.seq + 1, 0).freeze();
-        let file = self.file.clone().expect("a full group opened it");
+        let file = self.file.clone().expect("a full checkpoint opened the file");
         write(&file, self.end, &buf)
             .await
             .map_err(StorageError::io("cannot write a checkpoint in", &self.dir))?;
@@ -150,7 +151,7 @@ impl CheckpointWriter {
     }
 }
 
-/// Writes a group durably.
+/// Writes an encoded checkpoint and fsyncs it.
 async fn write(file: &File, at: u64, buf: &SharedBuf) -> std::io::Result<()> {
     if planted::is(Planted::CheckpointNotSynced) {
         return file.write(IoClass::Maintenance, at, buf).await;

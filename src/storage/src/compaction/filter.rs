@@ -1,16 +1,16 @@
-//! What of a batch stays. The rules are those of Kafka's `Cleaner` and `RecordFilter`:
+//! Decides which records compaction retains. The rules follow Kafka's `Cleaner` and `RecordFilter`:
 //!
-//! - a record goes when the map has a later one of its key;
-//! - a tombstone that is its key's newest goes once its batch's delete horizon has passed (KIP-534):
-//!   the first cleaning that sees it sets the horizon, `delete.retention.ms` from then;
-//! - of a batch without records left the header stays if it is its producer's last;
-//! - what is past the end of the map is left alone;
-//! - of an aborted transaction every record goes;
-//! - the end of a transaction goes as a tombstone does, once no record of the transaction is left.
+//! - A record is removed if the offset map has a later record with the same key.
+//! - A tombstone that is the latest record of its key is removed after its batch's delete horizon (KIP-534). The first
+//!   compaction that sees the tombstone sets the horizon to now plus `delete.retention.ms`.
+//! - A batch with no remaining records keeps its header if it is its producer's last batch.
+//! - Records beyond the offset range of the map are retained.
+//! - All records of an aborted transaction are removed.
+//! - A transaction marker expires like a tombstone once none of the transaction's records remain.
 //!
-//! Other than Kafka, a record without a key stays: nothing can supersede it. So does a batch whose
-//! records cannot be read, whole. Nobody here knows the keys in such a batch, and who consumes the log may: so
-//! no tombstone after it goes.
+//! Unlike in Kafka, a record without a key is retained, because nothing can supersede it. A batch whose records cannot
+//! be decoded is also retained unchanged. Its keys are unknown to the cleaner but may be readable by consumers, so no
+//! later tombstone is removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,46 +24,48 @@ use super::offset_map::OffsetMap;
 use super::{Halt, Pace, STEP_BYTES};
 use crate::log::AbortedTransaction;
 
-/// What becomes of a batch.
+/// The cleaner's decision for one record batch.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Fate {
-    /// It stays byte for byte.
+    /// Keep the batch unchanged.
     Stays,
     Goes,
-    /// This one, without records, takes its place.
+    /// Replace the batch with this empty batch.
     Emptied(BatchHeader, Bytes),
-    /// What [`Filter::out`] holds takes its place.
+    /// Replace the batch with the contents of [`Filter::out`].
     Rewritten(BatchHeader),
 }
 
-/// What one pass knows, and the memory it works in.
+/// State and scratch buffers of one compaction pass.
 pub(super) struct Filter {
     pub(super) map: OffsetMap,
-    /// The map has seen every record below.
+    /// The offset map covers all records below this offset.
     pub(super) covered_upto: i64,
     pub(super) now_ms: i64,
     pub(super) delete_retention_ms: i64,
-    /// The last offset of each known producer's last batch; without it no batch is the last.
+    /// Last offset of each known producer's last batch. With `None`, every batch that has a producer ID is treated as a
+    /// last batch.
     pub(super) last_batches: Option<BTreeMap<i64, i64>>,
-    /// Where the aborted transactions of each producer begin and end.
+    /// First and last offsets of the aborted transactions, by producer ID.
     aborted: BTreeMap<i64, Vec<(i64, i64)>>,
-    /// The producers of whose latest transaction records stay.
+    /// Producers whose latest transaction still has retained records.
     with_records: BTreeSet<i64>,
     pub(super) workspace: Workspace,
-    /// What decompressing a batch may take.
+    /// Memory limits for decompressing a batch.
     limits: Limits,
-    /// The batch that was written anew.
+    /// The most recently rewritten batch.
     pub(super) out: Vec<u8>,
     stays: Vec<bool>,
-    /// A batch stayed of which no key is known: a tombstone after it may be what deletes one of them.
+    /// Whether an undecodable batch was retained. Later tombstones must then be kept, because they may delete one of
+    /// its keys.
     is_unsure: bool,
 }
 
-/// What walking over a batch found.
+/// Result of scanning the records of one batch.
 #[derive(Default)]
 struct Found {
     kept: usize,
-    /// A tombstone stays whose time is to be counted.
+    /// Whether a retained tombstone needs a delete horizon to be set.
     starts_horizon: bool,
 }
 
@@ -90,7 +92,7 @@ impl Filter {
         }
     }
 
-    /// Of these transactions nothing counts.
+    /// Registers aborted transactions, whose records will be removed.
     pub(super) fn leave_out(&mut self, aborted: &[AbortedTransaction]) {
         for one in aborted {
             let own = self.aborted.entry(one.producer_id).or_default();
@@ -111,7 +113,7 @@ impl Filter {
             })
     }
 
-    /// Puts the batch's keys from `from` on into the map. The offset that did not fit, if one did not.
+    /// Adds the batch's keys at or above offset `from` to the map. Returns the first offset that did not fit, if any.
     pub(super) async fn note(
         &mut self,
         header: &BatchHeader,
@@ -142,7 +144,7 @@ impl Filter {
         Ok(None)
     }
 
-    /// Whether every record can be read and lies where its batch says: only then may its keys count.
+    /// Returns whether every record decodes and has a valid offset delta. Only then may the batch's keys enter the map.
     async fn is_readable(
         &mut self,
         header: &BatchHeader,
@@ -169,8 +171,8 @@ impl Filter {
         }
     }
 
-    /// Decides on a batch, and makes what takes its place. Batches come in the log's order, from its
-    /// first on.
+    /// Decides what to do with a batch and builds its replacement. Must be called in offset order, starting at the
+    /// log's first batch.
     pub(super) async fn apply(
         &mut self,
         header: &BatchHeader,
@@ -203,11 +205,11 @@ impl Filter {
             false => None,
         };
         let rewritten = self.rewrite(header, batch, horizon, pace).await?;
-        // It was read a moment ago; what cannot be written anew stays as it is.
+        // The batch was just decoded successfully. If rewriting it fails anyway, keep it unchanged.
         Ok(rewritten.map_or(Fate::Stays, Fate::Rewritten))
     }
 
-    /// What becomes of a batch of which no record stays.
+    /// Returns the decision for a batch that has no retained records.
     fn without_records(&self, header: &BatchHeader) -> Fate {
         match (self.is_last_of_producer(header), header.record_count) {
             (false, _) => Fate::Goes,
@@ -219,8 +221,8 @@ impl Filter {
         }
     }
 
-    /// Decides on the end of a transaction. While records of it are left, who reads them needs it; and for some
-    /// time after, who has just read them.
+    /// Decides what to do with a transaction marker. Consumers need the marker while records of the transaction remain,
+    /// and for some time afterwards if they have just read those records.
     async fn apply_to_end(
         &mut self,
         header: &BatchHeader,
@@ -244,7 +246,8 @@ impl Filter {
         Ok(rewritten.map_or(Fate::Stays, Fate::Rewritten))
     }
 
-    /// Records that are not compressed are read where they lie: their batch bounds them.
+    /// Returns the decoding limits for a batch. Uncompressed records are read in place, so the batch size already
+    /// bounds them.
     fn limits_of(&self, header: &BatchHeader) -> Limits {
         match header.attributes.codec() {
             Codec::None => Limits::default(),
@@ -265,7 +268,7 @@ impl Filter {
         }
     }
 
-    /// Decides on each record. `None`: the records cannot be read.
+    /// Decides which records of the batch to retain. Returns `None` if the records cannot be decoded.
     async fn decide(
         &mut self,
         header: &BatchHeader,
@@ -344,7 +347,7 @@ impl Filter {
     }
 }
 
-/// About how many bytes were looked at.
+/// Estimates the number of bytes processed for a record.
 fn cost(record: &Record<'_>) -> usize {
     64 + record.key.map_or(0, <[u8]>::len) + record.value.map_or(0, <[u8]>::len)
 }

@@ -1,16 +1,20 @@
-//! Compaction: for logs with `cleanup.policy=compact`, all but the newest record of each key goes.
+//! Log compaction: with `cleanup.policy=compact`, removes all but the latest record of each key.
 //!
-//! One task a shard, one log at a time, in the maintenance class. It reads segments that are closed
-//! and complete, makes new files of them under names of their own, and puts those in their place in
-//! one synchronous step ([`Log::replace`]); a checkpoint then says so durably, and only after it, and
-//! when nobody reads them any more, the old files go. It knows keys by their hashes, as many at once
-//! as its part of the shard's memory holds, and goes over a log in as many passes as that takes.
+//! Each shard has one cleaner task, which compacts one log at a time in the maintenance I/O class. It reads closed,
+//! fully flushed segments, writes new files under new names, and swaps them in with one synchronous call
+//! ([`Log::replace`]). The old files are deleted only after a checkpoint has made the swap durable and their last
+//! reader has finished. The offset map holds as many key hashes as fit in the cleaner's memory budget, and the cleaner
+//! makes as many passes as it needs.
 //!
-//! Invariants: no file of a log is ever written twice; a log's offsets and their order never change;
-//! a new file is durable before a log has it, and a checkpoint without the old one is durable before
-//! that goes. So a process may end anywhere here: what the last checkpoint names is there and whole,
-//! and everything else is an orphan, which the first look after a start removes.
-//! (docs/decisions/compaction.md)
+//! Invariants:
+//!
+//! - No file of a log is ever rewritten in place.
+//! - Offsets and their order never change.
+//! - A new file is durable before the log references it.
+//! - A checkpoint without the old file is durable before that file is deleted.
+//!
+//! The process may therefore crash at any point: every file in the last checkpoint exists and is complete, and any
+//! other file is an orphan that the first sweep after startup removes. See docs/decisions/compaction.md.
 
 mod filter;
 mod new_segment;
@@ -37,23 +41,22 @@ use crate::segment::SegmentName;
 use crate::segment::writer::remove_segment;
 use crate::storage::Shared;
 
-/// After so many bytes of records others have their turn: a fraction of a millisecond, whatever the
-/// codec.
+/// Bytes of records processed between yields: a fraction of a millisecond with any codec.
 const STEP_BYTES: usize = 16 << 10;
-/// Logs looked at without a turn of the others.
+/// Number of logs examined between yields.
 const LOGS_AT_ONCE: usize = 64;
-/// How long cleaning waits where appends wait for the disk, or a reader for its end.
+/// Poll interval while the cleaner waits for blocked appends to proceed or for a reader to release a file.
 const WAIT: Duration = Duration::from_millis(10);
 
-/// A shard's compaction.
+/// Per-shard log cleaner state.
 pub(crate) struct Cleaner {
-    /// Held while it makes or writes a file.
+    /// Held while the cleaner creates or writes a file.
     pub(crate) writing: Semaphore,
-    /// Held while a log's orphans are removed.
+    /// Held while a log's orphan files are removed.
     sweeping: Semaphore,
-    /// What it has of the shard's memory at the moment.
+    /// Bytes of the shard's memory that the cleaner currently uses.
     pub(crate) bytes: Cell<usize>,
-    /// Spawned when the first log is to be compacted.
+    /// The cleaner task, spawned when the first log needs compaction.
     pub(crate) task: RefCell<Option<Task<()>>>,
 }
 
@@ -68,29 +71,30 @@ impl Cleaner {
     }
 }
 
-/// Why a log is not cleaned further, or not cut.
+/// Reason why compaction or truncation of a log was abandoned.
 #[derive(Debug)]
 pub(crate) enum Halt {
-    /// The shard stops, the log was dropped, or it has changed under the cleaning.
+    /// The shard is shutting down, or the log was dropped or changed concurrently.
     Stopped,
-    /// The disk has no room for the new file beside the old ones.
+    /// The disk has no space for the new file in addition to the old ones.
     NoRoom,
-    /// A segment is rotten: it is left as it is, for a reader to find.
+    /// A segment is corrupt. It is left unchanged, so that a read detects and reports the corruption.
     Damaged(Corrupt),
-    /// What was being made was no log's yet: it is given up.
+    /// An I/O operation failed. The new file was not yet part of the log and is discarded.
     Failed(StorageError),
 }
 
 impl Halt {
-    /// Of a failure of write-behind, which has no safe retry unless it lacked room.
+    /// Converts a segment flush error. I/O errors other than a full disk cannot be retried safely and terminate the
+    /// process.
     pub(crate) fn of_write_behind(error: StorageError) -> Self {
         match Halt::from(error) {
-            Halt::Failed(error) => fatal(&format!("write-behind cannot go on: {error}")),
+            Halt::Failed(error) => fatal(&format!("segment flush failed: {error}")),
             halt => halt,
         }
     }
 
-    /// What the log's owner is told.
+    /// Converts to the error that is returned to the log's owner.
     pub(crate) fn into_error(self, log: &Log) -> StorageError {
         match self {
             Halt::Stopped if log.is_dropped() => StorageError::Dropped,
@@ -129,11 +133,11 @@ impl From<ReadError> for Halt {
     }
 }
 
-/// Gives the others their turn, often enough.
+/// Makes the cleaner yield to other tasks regularly.
 struct Pace<'a> {
     shared: &'a Shared,
     log: &'a Log,
-    /// That in which the pass began: what it has learned holds in no other.
+    /// The log's timeline when the pass began. A truncation changes the timeline and invalidates the pass.
     timeline: Timeline,
     spent: usize,
 }
@@ -149,7 +153,7 @@ impl Pace<'_> {
         Ok(())
     }
 
-    /// Between batches: appends that wait for the disk come first.
+    /// Waits while appends are blocked on WAL space, to leave them the disk. Called between batches.
     async fn rest(&mut self) -> Result<(), Halt> {
         self.check()?;
         while self.shared.wal.is_starved() && pause(self.shared, WAIT).await {}
@@ -163,14 +167,14 @@ impl Pace<'_> {
     }
 }
 
-/// The files that wait for a checkpoint without them, with their logs.
+/// Replaced segment files, with their logs, that can be deleted after the next checkpoint.
 #[derive(Default)]
 struct Old {
     files: Vec<(Log, Doomed)>,
     bytes: u64,
 }
 
-/// Runs until the shard stops.
+/// Runs the cleaner until the shard shuts down.
 pub(crate) async fn run(shared: Rc<Shared>) {
     let interval = Duration::from_millis(shared.config.cleaner_interval_ms.max(1));
     let mut old = Old::default();
@@ -192,26 +196,26 @@ pub(crate) async fn run(shared: Rc<Shared>) {
     }
 }
 
-/// Says what became of a log, if there is something to say.
+/// Logs a failed compaction, and marks the log uncleanable if it is corrupt.
 fn tell(log: &Log, cleaned: Result<(), Halt>) {
     let tp = log.topic_partition();
     match cleaned {
         Ok(()) | Err(Halt::Stopped) => {}
         Err(Halt::NoRoom) => {
-            tracing::warn!(partition = %tp, "no room on the disk to compact a log");
+            tracing::warn!(partition = %tp, "not enough disk space to compact log");
         }
         Err(Halt::Damaged(damage)) => {
-            tracing::error!(partition = %tp, %damage, "a log cannot be compacted");
+            tracing::error!(partition = %tp, %damage, "log is corrupt; compaction is disabled for it");
             log.never_clean();
         }
         Err(Halt::Failed(error)) => {
-            tracing::error!(partition = %tp, %error, "compaction of a log failed");
+            tracing::error!(partition = %tp, %error, "log compaction failed");
         }
     }
 }
 
-/// Looks for orphans where nobody has yet: a process that ended in the midst of a cleaning may have
-/// left them, whatever the log's configuration is today.
+/// Removes orphan files from logs that have not been swept yet. A crash during compaction may have left orphans,
+/// regardless of the log's current configuration.
 async fn sweep_all(shared: &Rc<Shared>) {
     let logs: Vec<Log> = shared.logs.borrow().values().cloned().collect();
     for some in logs.chunks(LOGS_AT_ONCE) {
@@ -224,7 +228,7 @@ async fn sweep_all(shared: &Rc<Shared>) {
     }
 }
 
-/// The logs that are to be cleaned now, the dirtiest first.
+/// Returns the logs that are due for compaction, dirtiest first.
 async fn due(shared: &Shared) -> Vec<TopicPartition> {
     let logs: Vec<Log> = shared.logs.borrow().values().cloned().collect();
     let now_ms = wall_clock_ms();
@@ -247,7 +251,8 @@ async fn clean(shared: &Rc<Shared>, log: &Log, old: &mut Old) -> Result<(), Halt
     pass::clean(shared, log, old).await
 }
 
-/// Only what is wholly in its file can be cleaned. A failure here is one of write-behind.
+/// Flushes the log's closed segments, because only fully flushed segments can be compacted. Errors are handled as
+/// segment flush errors.
 async fn write_closed(shared: &Rc<Shared>, log: &Log) -> Result<(), Halt> {
     let _one = shared.no_writers().await;
     if log.is_dropped() || !log.has_closed_outstanding() {
@@ -257,7 +262,8 @@ async fn write_closed(shared: &Rc<Shared>, log: &Log) -> Result<(), Halt> {
     written.map(drop).map_err(Halt::of_write_behind)
 }
 
-/// Sweeps a log once in the life of a process. Whoever makes a file that no log has yet waits for that first.
+/// Removes a log's orphan files, once per process. Must be awaited before creating a file that the log does not
+/// reference yet.
 pub(crate) async fn sweep_once(shared: &Shared, log: &Log) -> Result<(), Halt> {
     let _one = shared.cleaner.sweeping.acquire(1).await;
     if log.take_unswept() {
@@ -266,8 +272,8 @@ pub(crate) async fn sweep_once(shared: &Shared, log: &Log) -> Result<(), Halt> {
     Ok(())
 }
 
-/// Removes files that are no segment's: what an earlier process was making or had not removed yet.
-/// Where a segment lacks its own file nothing is touched: its records may be in one of those.
+/// Removes files that belong to no segment: incomplete or obsolete files left by an earlier process. Removes nothing if
+/// a segment's own file is missing, because its records may be in one of those files.
 async fn sweep(shared: &Shared, log: &Log) -> Result<(), Halt> {
     let directory = log.topic_partition().directory(&shared.config.data_dir);
     let with_file = log.names_with_file();
@@ -281,7 +287,7 @@ async fn sweep(shared: &Shared, log: &Log) -> Result<(), Halt> {
             return Err(Halt::Damaged(Corrupt {
                 file: directory.join(file),
                 position: 0,
-                what: "a segment's file is gone".to_owned(),
+                what: "segment file is missing".to_owned(),
             }));
         }
     }
@@ -289,7 +295,7 @@ async fn sweep(shared: &Shared, log: &Log) -> Result<(), Halt> {
         let Some(name) = SegmentName::parse(&entry.name) else {
             continue;
         };
-        // A segment is in its log's list before its file is made.
+        // Safe for concurrent flushes: a segment is added to the log's list before its file is created.
         if !log.has_segment(name) && !log.is_dropped() {
             drop(dir::remove_file(&directory.join(&entry.name)).await);
         }
@@ -297,8 +303,8 @@ async fn sweep(shared: &Shared, log: &Log) -> Result<(), Halt> {
     Ok(())
 }
 
-/// Takes a checkpoint without the old files, and removes them. What cannot be done now is done later;
-/// or by the sweep of the next start, when this process ends before.
+/// Takes a checkpoint that no longer references the replaced files, then deletes them. If that is not possible now, a
+/// later call or the sweep after the next startup deletes them.
 async fn settle(shared: &Rc<Shared>, old: &mut Old) {
     if old.files.is_empty() || shared.stopping.get() {
         return;
@@ -306,16 +312,16 @@ async fn settle(shared: &Rc<Shared>, old: &mut Old) {
     if !planted::is(Planted::OldSegmentUnlinkedFirst) {
         match Box::pin(crate::checkpoint::take::checkpoint(shared, None, false)).await {
             Ok(true) => {}
-            // Appends wait for a WAL file, or there is no room for it: another time.
+            // Appends are waiting for a WAL file, or the disk has no space for the checkpoint. Retry later.
             Ok(false) | Err(StorageError::ShuttingDown) => return,
             Err(error) if error.is_no_space() => return,
-            Err(error) => fatal(&format!("compaction cannot take a checkpoint: {error}")),
+            Err(error) => fatal(&format!("checkpoint after compaction failed: {error}")),
         }
     }
     remove_doomed(shared, std::mem::take(old).files).await;
 }
 
-/// Removes files that the last durable checkpoint does not name, each when nobody reads it any more.
+/// Deletes files that the last durable checkpoint does not reference, each after its last reader has finished.
 pub(crate) async fn remove_doomed(shared: &Shared, files: Vec<(Log, Doomed)>) {
     for (log, doomed) in files {
         while Rc::strong_count(&doomed.lease) > 1 {
@@ -327,7 +333,7 @@ pub(crate) async fn remove_doomed(shared: &Shared, files: Vec<(Log, Doomed)>) {
             continue;
         }
         if let Err(error) = remove_segment(shared, &log, doomed.name).await {
-            tracing::warn!(%error, "a segment that was replaced stays until the next start");
+            tracing::warn!(%error, "failed to delete obsolete segment; it will be removed after the next restart");
         }
     }
 }

@@ -1,5 +1,5 @@
-//! The file of a segment that cleaning makes: written and durable under a name of its own before any
-//! log knows of it. Until then it is an orphan, and whatever ends the process leaves it one.
+//! Writes the output segment of a compaction. The file gets a new name and is made durable before the log references
+//! it, so a crash before that leaves only an orphan.
 
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -18,7 +18,7 @@ use crate::segment::writer::{open, write_small};
 use crate::segment::{Lease, Segment, SegmentName, index_path, log_path};
 use crate::storage::Shared;
 
-/// One write is this long, but for the last: a chunk, which the index has a checksum of.
+/// Size of every write except the last: one chunk, the unit for which the index stores a checksum.
 const PIECE_BYTES: usize = CHUNK_BYTES as usize;
 
 pub(super) struct NewSegment<'a> {
@@ -26,14 +26,14 @@ pub(super) struct NewSegment<'a> {
     log: &'a Log,
     name: SegmentName,
     path: PathBuf,
-    /// Made with the first piece: what nothing is left of has no file.
+    /// Created on the first write, so that a segment with no retained batches has no file.
     file: Option<File>,
     pending: Vec<u8>,
     written: u64,
     len: u64,
     index: MemIndex,
     max_timestamp: i64,
-    /// That of batches without records.
+    /// Maximum timestamp among the empty batches.
     empty_max_timestamp: i64,
 }
 
@@ -55,7 +55,7 @@ impl<'a> NewSegment<'a> {
         }
     }
 
-    /// Puts a batch at the end.
+    /// Appends a record batch.
     pub(super) async fn push(&mut self, header: &BatchHeader, batch: &[u8]) -> Result<(), Halt> {
         let relative = header.base_offset - self.name.base;
         self.index.note(relative, self.len, header.max_timestamp);
@@ -73,9 +73,9 @@ impl<'a> NewSegment<'a> {
         Ok(())
     }
 
-    /// Writes the first `len` bytes that are pending, padded to a block.
+    /// Writes the first `len` pending bytes, padded to a whole block.
     async fn write(&mut self, len: usize) -> Result<(), Halt> {
-        // Whoever drops the log waits until this is let go, and then nothing is made any more.
+        // Dropping a log waits for this permit, and the check below prevents any file creation afterwards.
         let _step = self.shared.cleaner.writing.acquire(1).await;
         if self.log.is_dropped() {
             return Err(Halt::Stopped);
@@ -84,10 +84,10 @@ impl<'a> NewSegment<'a> {
             Some(file) => file.clone(),
             None => {
                 let file = open(self.shared, &self.path, true).await?;
-                // An earlier attempt may have left more.
+                // An earlier attempt may have left a longer file.
                 file.truncate(0)
                     .await
-                    .map_err(StorageError::io("cannot cut", &self.path))?;
+                    .map_err(StorageError::io("cannot truncate", &self.path))?;
                 self.file.insert(file).clone()
             }
         };
@@ -102,7 +102,7 @@ impl<'a> NewSegment<'a> {
         Ok(())
     }
 
-    /// Makes it durable. `None`: nothing was put in it.
+    /// Makes the segment and its index durable. Returns `None` if no batch was appended.
     pub(super) async fn finish(&mut self, of: &[CleanSource]) -> Result<Option<Segment>, Halt> {
         if self.len == 0 {
             return Ok(None);
@@ -114,10 +114,10 @@ impl<'a> NewSegment<'a> {
         if self.log.is_dropped() {
             return Err(Halt::Stopped);
         }
-        let file = self.file.take().expect("something was written");
+        let file = self.file.take().expect("a non-empty segment has a file");
         file.truncate(self.len)
             .await
-            .map_err(StorageError::io("cannot cut", &self.path))?;
+            .map_err(StorageError::io("cannot truncate", &self.path))?;
         if !planted::is(Planted::OldSegmentUnlinkedFirst) {
             file.sync(IoClass::Maintenance)
                 .await
@@ -136,8 +136,8 @@ impl<'a> NewSegment<'a> {
         write_small(&path, &index, IoClass::Maintenance)
             .await
             .map_err(StorageError::io("cannot write", &path))?;
-        // Its name too: that of another index may be lost, as it can be made again.
-        let parent = path.parent().expect("it is in a partition's directory");
+        // Make the index's directory entry durable too. Unlike an ordinary index, this one cannot be rebuilt.
+        let parent = path.parent().expect("file is in a partition directory");
         dir::sync(parent)
             .await
             .map_err(StorageError::unsynced(parent))?;
@@ -148,7 +148,7 @@ impl<'a> NewSegment<'a> {
             version: self.name.version,
             lease: Lease::default(),
             len: self.len,
-            // A bound; one of batches without records holds only where there are no others.
+            // An upper bound. Timestamps of empty batches are used only if no other batch has one.
             max_timestamp: match self.max_timestamp {
                 -1 => self.empty_max_timestamp,
                 max_timestamp => max_timestamp,
@@ -158,7 +158,7 @@ impl<'a> NewSegment<'a> {
                 .map(|source| source.created_ms)
                 .min()
                 .unwrap_or_default(),
-            // As old as the newest of what it was made of: cleaning is no append.
+            // Keep the newest source's modification time, because compaction is not an append.
             modified_ms: of
                 .iter()
                 .map(|source| source.modified_ms)
@@ -170,7 +170,7 @@ impl<'a> NewSegment<'a> {
         }))
     }
 
-    /// It came to nothing: its files go, as far as they can.
+    /// Discards the segment and deletes its files, ignoring errors.
     pub(super) async fn abandon(self) {
         if let Some(file) = self.file {
             file.close().await;

@@ -1,15 +1,15 @@
-//! The newest offset of each key, in a table of a fixed size, as Kafka's `SkimpyOffsetMap`: keys are
-//! known by 128 bits of a hash with a secret, so that nobody can choose two keys that share one.
+//! Fixed-size hash table from key to latest offset, like Kafka's `SkimpyOffsetMap`. Keys are identified by a 128-bit
+//! keyed hash, so clients cannot craft collisions.
 //!
-//! Bound: at three quarters of its slots it is full, and takes no new key.
+//! The map rejects new keys once three quarters of its slots are used.
 
 use std::hash::Hasher;
 
-/// A slot: the two halves of the key's hash, and its newest offset and one more; 0 is an empty slot.
+/// The two halves of a key's hash, followed by its latest offset plus one. A third word of 0 marks an empty slot.
 type Slot = [u64; 3];
 
 const SLOT_BYTES: usize = size_of::<Slot>();
-/// A map that is smaller than this would not get anywhere.
+/// Minimum table size, so that every compaction pass makes progress.
 const SLOTS_MIN: usize = 8;
 
 pub(crate) struct OffsetMap {
@@ -19,7 +19,7 @@ pub(crate) struct OffsetMap {
 }
 
 impl OffsetMap {
-    /// For at most `keys_max` keys, in at most `bytes_max` bytes.
+    /// Creates a map sized for `keys_max` keys, using at most `bytes_max` bytes.
     pub(crate) fn new(bytes_max: usize, keys_max: u64, secret: [u64; 2]) -> Self {
         let wanted = usize::try_from(keys_max.saturating_mul(4) / 3).unwrap_or(usize::MAX);
         let slots = (bytes_max / SLOT_BYTES).min(wanted.saturating_add(2));
@@ -36,7 +36,7 @@ impl OffsetMap {
 
     fn hash(&self, key: &[u8]) -> [u64; 2] {
         self.secret.map(|secret| {
-            // SipHash; what comes before the key nobody outside knows.
+            // SipHash over a secret prefix and the key.
             let mut hasher = std::hash::DefaultHasher::new();
             hasher.write_u64(secret);
             hasher.write_u64(secret.rotate_left(32) ^ 0x5bd1_e995);
@@ -45,11 +45,11 @@ impl OffsetMap {
         })
     }
 
-    /// Where the key is, or would be.
+    /// Returns the index of the slot that holds `hash`, or of the empty slot where it belongs.
     fn find(&self, hash: [u64; 2]) -> usize {
         let count = self.slots.len();
         let wide = u128::from(hash[0]) * count as u128;
-        let mut at = usize::try_from(wide >> 64).expect("below the count");
+        let mut at = usize::try_from(wide >> 64).expect("index is below the slot count");
         loop {
             let slot = self.slots[at];
             if slot[2] == 0 || slot[..2] == hash {
@@ -59,8 +59,8 @@ impl OffsetMap {
         }
     }
 
-    /// Remembers that the key's newest record is at `offset`; offsets come in their order. `false`:
-    /// the map is full and does not know the key.
+    /// Records `offset` as the key's latest offset. Offsets must be inserted in ascending order. Returns `false` if the
+    /// map is full and the key is new.
     pub(crate) fn put(&mut self, key: &[u8], offset: i64) -> bool {
         let hash = self.hash(key);
         let at = self.find(hash);
@@ -74,7 +74,7 @@ impl OffsetMap {
         true
     }
 
-    /// The offset of the key's newest record that was put.
+    /// Returns the latest offset recorded for the key.
     pub(crate) fn newest(&self, key: &[u8]) -> Option<i64> {
         let at = self.find(self.hash(key));
         let stored = self.slots[at][2].checked_sub(1)?;
@@ -97,7 +97,7 @@ mod tests {
                 model.insert(key, offset);
             } else {
                 assert_eq!(model.len(), 75, "three quarters of the slots");
-                assert!(!model.contains_key(&key), "what it knows it takes");
+                assert!(!model.contains_key(&key), "a full map must still accept known keys");
             }
         }
         assert_eq!(model.len(), 75);
@@ -119,7 +119,7 @@ mod tests {
         let mut least = OffsetMap::new(0, 30, [0, 0]);
         assert!(
             least.put(b"a", 0) && least.put(b"b", 1),
-            "it always gets on"
+            "the smallest map must still accept keys"
         );
     }
 }

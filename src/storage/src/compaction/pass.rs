@@ -1,5 +1,5 @@
-//! Going over one log: a pass learns the newest offsets of as many keys as the map holds, from where
-//! the last one ended, and then goes over all segments from the log's first to there.
+//! Compacts one log. Each pass fills the offset map, starting where the previous pass stopped, and then rewrites all
+//! segments from the log start up to the end of the mapped range.
 
 use std::rc::Rc;
 
@@ -15,20 +15,19 @@ use crate::log::{CleanSource, Log};
 use crate::segment::SegmentName;
 use crate::storage::Shared;
 
-/// Old files of this size together are removed before more is made.
+/// Total size of replaced files at which they are deleted before compaction continues.
 const OLD_BYTES_MAX: u64 = 64 << 20;
-/// Segments that were cleaned together are no longer than this, whatever `segment.bytes`.
+/// Maximum total size of the segments merged into one, regardless of `segment.bytes`.
 const GROUP_BYTES_MAX: u64 = i32::MAX as u64;
 
-/// One record that is decompressed may have this much, however little memory there is.
+/// Lower bound of the size limit for one decompressed record, however small the memory budget.
 const RECORD_BYTES_MIN: usize = 4 << 20;
-/// And this much, however much there is.
+/// Upper bound of the size limit for one decompressed record, however large the memory budget.
 const RECORD_BYTES_MAX: usize = 64 << 20;
-/// A window that most compressors stay below: 8 MiB.
+/// Lower bound of the zstd window limit, as a power of two: 8 MiB, which most compressors stay below.
 const WINDOW_LOG_MIN: u32 = 23;
 
-/// A part of the shard's memory, lent by the read cache while a log is cleaned: for the map, and for
-/// one record that is decompressed.
+/// Memory borrowed from the read cache during compaction, for the offset map and one decompressed record.
 struct Loan<'a> {
     shared: &'a Shared,
     bytes: usize,
@@ -41,7 +40,7 @@ impl<'a> Loan<'a> {
         Self { shared, bytes }
     }
 
-    /// For one record, put together.
+    /// Returns the bytes set aside for one decompressed record.
     fn record_bytes(&self) -> usize {
         (self.bytes / 2).min(RECORD_BYTES_MAX)
     }
@@ -50,7 +49,7 @@ impl<'a> Loan<'a> {
         self.bytes - self.record_bytes()
     }
 
-    /// What decompressing may take. A batch that would take more is left as it is.
+    /// Returns the decompression limits. A batch that exceeds them is retained unchanged.
     fn limits(&self) -> Limits {
         let record_bytes_max = self.record_bytes().max(RECORD_BYTES_MIN);
         let unlimited = Limits::default();
@@ -70,7 +69,7 @@ impl Drop for Loan<'_> {
     }
 }
 
-/// Cleans what can be cleaned of a log.
+/// Compacts the cleanable part of a log.
 pub(super) async fn clean(shared: &Rc<Shared>, log: &Log, old: &mut Old) -> Result<(), Halt> {
     let loan = Loan::take(shared);
     loop {
@@ -90,18 +89,18 @@ pub(super) async fn clean(shared: &Rc<Shared>, log: &Log, old: &mut Old) -> Resu
             timeline: log.timeline(),
             spent: 0,
         };
-        // No more keys than records: an upper bound where cleaning has left gaps.
-        let keys_max = u64::try_from(upto - first_dirty).expect("above it");
+        // The offset range is an upper bound on the number of keys, even if compaction has left gaps.
+        let keys_max = u64::try_from(upto - first_dirty).expect("upto is above first_dirty");
         let secret = [random_u64(), random_u64()];
         let map = OffsetMap::new(loan.map_bytes(), keys_max, secret);
         let retention_ms = compaction.delete_retention_ms;
         let mut filter = Filter::new(map, loan.limits(), now_ms, retention_ms);
         filter.leave_out(&Box::pin(log.aborted(0, upto)).await?);
-        // Boxed, as below: with all of it in one function, rustc 1.95.0 (LLVM 22.1) wrote over the lowest
-        // byte of the exception's address where an unwinding enters (`mov %r14b,%al`), and a release build
-        // of the simulator crashed when a killed shard unwound through it.
+        // Boxed, here and below, to avoid a miscompilation. With everything inlined into one function, rustc 1.95.0
+        // (LLVM 22.1) overwrote the lowest byte of the exception pointer in a landing pad (`mov %r14b,%al`), and
+        // release builds of the simulator crashed when a killed shard unwound through it.
         Box::pin(learn(&mut filter, &sources, first_dirty, &mut pace)).await?;
-        assert!(filter.covered_upto > first_dirty, "every pass gets on");
+        assert!(filter.covered_upto > first_dirty, "every compaction pass must make progress");
         filter.last_batches = log.last_batches();
         for group in groups(sources, filter.covered_upto, log.segment_bytes()) {
             let bytes: u64 = group.iter().map(|source| source.len).sum();
@@ -116,7 +115,7 @@ pub(super) async fn clean(shared: &Rc<Shared>, log: &Log, old: &mut Old) -> Resu
     }
 }
 
-/// Fills the map from `first_dirty` on, and notes how far it got.
+/// Fills the offset map starting at `first_dirty`, and records the offset it reached.
 async fn learn(
     filter: &mut Filter,
     sources: &[CleanSource],
@@ -142,7 +141,7 @@ async fn learn(
     Ok(())
 }
 
-/// Segments that become one: those that follow each other, as many as one may hold.
+/// Groups consecutive segments that fit into one output segment.
 fn groups(sources: Vec<CleanSource>, upto: i64, segment_bytes: u64) -> Vec<Vec<CleanSource>> {
     let bytes_max = segment_bytes.min(GROUP_BYTES_MAX);
     let mut groups: Vec<Vec<CleanSource>> = Vec::new();
@@ -166,7 +165,7 @@ fn groups(sources: Vec<CleanSource>, upto: i64, segment_bytes: u64) -> Vec<Vec<C
     groups
 }
 
-/// Makes one segment of a group and puts it in its place.
+/// Compacts a group of segments into one and swaps it into the log.
 async fn clean_group(
     shared: &Rc<Shared>,
     group: Vec<CleanSource>,
@@ -177,7 +176,7 @@ async fn clean_group(
     let Some(first) = group.first() else {
         return Ok(());
     };
-    // The new file is no longer than the old ones, which go later.
+    // The new file is at most as large as the old ones, which are deleted only later.
     let bytes = group.iter().map(|source| source.len).sum();
     if shared.is_full() || !shared.disk_room.take(bytes) {
         return Err(Halt::NoRoom);
@@ -218,7 +217,7 @@ async fn clean_group(
     }
 }
 
-/// Puts what stays of the group into the new segment.
+/// Writes the group's retained batches to the new segment.
 async fn fill(
     new: &mut NewSegment<'_>,
     group: &[CleanSource],
@@ -242,7 +241,7 @@ async fn fill(
     Ok(())
 }
 
-/// Copying and checking a batch costs far less than looking at its records.
+/// Returns the yield budget cost of copying and checksumming a batch, which is far cheaper than decoding its records.
 fn batch_cost(header: &tailwater_record::BatchHeader) -> usize {
     header.total_bytes() / 16
 }

@@ -1,4 +1,4 @@
-//! What a truncation leaves of a segment: its first batches, copied into a new file as a cleaning copies them.
+//! Copies the leading batches of a segment into a new file, for truncation.
 
 use std::rc::Rc;
 
@@ -9,8 +9,8 @@ use crate::log::{CleanSource, Log};
 use crate::segment::{Segment, SegmentName};
 use crate::storage::Shared;
 
-/// Makes a durable segment of the batches that lie wholly below `offset`, for the log's next timeline, and tells
-/// where they end. No segment if none of them reaches the log start.
+/// Creates a durable segment, in the log's next timeline, from the batches entirely below `offset`. Returns the segment
+/// and its end offset. The segment is `None` if all of those batches are below the log start offset.
 pub(crate) async fn copy_below(
     shared: &Rc<Shared>,
     log: &Log,

@@ -1,5 +1,5 @@
-//! A segment's batches from its file, one after the other, past the shard's cache. Each is checked as
-//! cold reads check it: what is rotten is not copied into a new file.
+//! Reads a segment's batches sequentially, bypassing the read cache. Batches are validated as in cold reads, so that
+//! corrupt data is never copied into a new file.
 
 use std::path::PathBuf;
 
@@ -14,7 +14,7 @@ use crate::segment::index::{CHANGED_CHUNK, MemIndex};
 use crate::segment::{index_path, log_path};
 use crate::storage::Shared;
 
-/// How much is read at a time. What is held is that and the batch that lies across its end.
+/// Size of one read. The buffer holds this much plus the batch that straddles the boundary.
 const READ_BYTES: usize = CHUNK_BYTES as usize;
 
 pub(super) struct SegmentReader<'a> {
@@ -23,13 +23,13 @@ pub(super) struct SegmentReader<'a> {
     path: PathBuf,
     file: File,
     bytes: Vec<u8>,
-    /// What of `bytes` is done with.
+    /// Length of the consumed prefix of `bytes`.
     taken: usize,
     read_upto: u64,
-    /// Where the next batch begins, in the file and in the log.
+    /// File position of the next batch. `offset` is its expected base offset.
     position: u64,
     offset: i64,
-    /// Of a segment that was cleaned before.
+    /// Index with chunk checksums; present only if the segment was compacted before.
     index: Option<MemIndex>,
 }
 
@@ -88,7 +88,7 @@ impl<'a> SegmentReader<'a> {
         judged(self.log, self.source, Halt::Damaged(damage))
     }
 
-    /// Reads on until there are `need` bytes, or all.
+    /// Reads until `need` bytes are buffered or the segment ends.
     async fn fill(&mut self, need: usize) -> Result<(), Halt> {
         while self.rest().len() < need && self.read_upto < self.source.len {
             self.bytes.drain(..self.taken);
@@ -106,7 +106,7 @@ impl<'a> SegmentReader<'a> {
                 .map_err(StorageError::io("cannot read", &self.path))
                 .map_err(|error| judged(self.log, self.source, error.into()))?;
             let Some(read) = read.get(..len) else {
-                return Err(self.damaged("the segment ends too early"));
+                return Err(self.damaged("segment file is shorter than expected"));
             };
             let index = self.index.as_ref();
             if index.is_some_and(|index| index.changed_chunk(self.read_upto, read).is_some()) {
@@ -118,14 +118,14 @@ impl<'a> SegmentReader<'a> {
         Ok(())
     }
 
-    /// The next batch; `None` after the last.
+    /// Returns the next batch, or `None` at the end of the segment.
     pub(super) async fn next(&mut self) -> Result<Option<(BatchHeader, &[u8])>, Halt> {
         if self.position == self.source.len {
             return Ok(None);
         }
         self.fill(HEADER_BYTES).await?;
         let Ok(header) = BatchHeader::parse(self.rest()) else {
-            return Err(self.damaged("no batch begins here"));
+            return Err(self.damaged("invalid record batch header"));
         };
         let len = header.total_bytes();
         self.fill(len).await?;
@@ -135,17 +135,17 @@ impl<'a> SegmentReader<'a> {
                 .follows(self.offset, header.base_offset, self.log.gaps_upto());
         let epoch = self.log.epoch_at(header.last_offset());
         if !in_place || header.last_offset_delta < 0 || header.next_offset() > self.source.end {
-            return Err(self.damaged("a batch has another offset than its place says"));
+            return Err(self.damaged("record batch has an unexpected base offset"));
         }
         if epoch.is_some_and(|epoch| epoch != header.partition_leader_epoch) {
-            return Err(self.damaged("a batch has another leader epoch than its log"));
+            return Err(self.damaged("record batch leader epoch does not match the log's epoch history"));
         }
         let begin = self.taken;
         let Some(batch) = self.bytes.get(begin..begin + len) else {
-            return Err(self.damaged("a batch is longer than its segment"));
+            return Err(self.damaged("record batch extends past the end of the segment"));
         };
         if !crc_is_valid(batch) {
-            return Err(self.damaged("a batch's checksum is wrong"));
+            return Err(self.damaged("record batch CRC mismatch"));
         }
         self.taken += len;
         self.position += len as u64;
@@ -157,8 +157,8 @@ impl<'a> SegmentReader<'a> {
     }
 }
 
-/// The index of a segment that was cleaned before. Without its checksums a wrong offset in a gap would be
-/// copied, and get a right one.
+/// Loads the index of a previously compacted segment. Without its chunk checksums, a corrupt base offset that falls
+/// into an offset gap would be copied and given a valid checksum.
 async fn sums(shared: &Shared, log: &Log, source: &CleanSource) -> Result<MemIndex, Halt> {
     let path = index_path(&shared.config.data_dir, log.topic_partition(), source.name);
     let (base, len) = (source.name.base, source.len);
@@ -167,13 +167,14 @@ async fn sums(shared: &Shared, log: &Log, source: &CleanSource) -> Result<MemInd
         let damage = Corrupt {
             file: path,
             position: 0,
-            what: "the index of a cleaned segment cannot be read".to_owned(),
+            what: "index of compacted segment is missing or unreadable".to_owned(),
         };
         judged(log, source, Halt::Damaged(damage))
     })
 }
 
-/// What retention or a deletion removes meanwhile is not damaged, nor is it the disk's fault.
+/// Replaces the error with `Stopped` if retention or deletion has removed the segment, since that is neither corruption
+/// nor a disk failure.
 fn judged(log: &Log, source: &CleanSource, halt: Halt) -> Halt {
     if log.is_dropped() || !log.has_segment(source.name) {
         return Halt::Stopped;

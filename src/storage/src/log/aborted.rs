@@ -1,12 +1,12 @@
-//! Which transactions of a log were aborted: a reader of committed records leaves their records out.
+//! Transaction index: the aborted transactions of a log, whose records `read_committed` consumers skip.
 //!
-//! Owns the list of those whose segment is still written to, and the files beside the others. A transaction
-//! belongs to the segment in which it ended, whose marker says so. The list is in every checkpoint; a segment
-//! is complete only when its file is durable. Cleaning leaves no record of an aborted transaction, so what it
-//! makes has no such file. Those of a segment that a truncation has cut stay in the list.
+//! An aborted transaction belongs to the segment that contains its abort marker. For incomplete segments, the
+//! transactions are kept in an in-memory list that is part of every checkpoint. A complete segment has them in an
+//! `.aborted` file, which must be durable before the segment is considered complete. Compaction removes all aborted
+//! records, so compacted segments have no such file. The transactions of a truncated segment stay in the list.
 //!
-//! Bound: the next append opens another segment when [`LISTED_MAX`] have ended in the one that is written to;
-//! others are in the list until their segments are complete, which the log's bound in the WAL decides.
+//! Limit: once [`LISTED_MAX`] transactions have aborted in the active segment, the next append rolls it. Entries of
+//! closed segments stay in the list until those are flushed, which the WAL size bounds.
 
 use std::collections::BTreeMap;
 use std::ops::RangeBounds;
@@ -28,28 +28,28 @@ use crate::segment::writer::write_small;
 use crate::segment::{SegmentName, aborted_path};
 use crate::storage::Shared;
 
-/// See the module: about 100 KB.
+/// Number of aborted transactions at which the active segment is rolled. They take about 100 KB of memory.
 pub(crate) const LISTED_MAX: usize = 4_096;
 
 const ENTRY_BYTES: usize = 24;
 
-/// A transaction of which nothing counts.
+/// An aborted transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AbortedTransaction {
-    /// Whose it was.
+    /// ID of the transaction's producer.
     pub producer_id: i64,
-    /// Its first record's offset.
+    /// Offset of the transaction's first record.
     pub first_offset: i64,
-    /// The offset of its end, which is a marker.
+    /// Offset of the abort marker.
     pub last_offset: i64,
 }
 
-/// See the module.
+/// In-memory part of a log's transaction index.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Aborted {
-    /// In the order of their ends.
+    /// Transactions not yet in an index file, ordered by marker offset.
     pub(crate) listed: Vec<AbortedTransaction>,
-    /// The segments that have a file, by their base offsets, each with the least first offset in it.
+    /// Base offsets of the segments that have an index file, each mapped to the lowest first offset in that file.
     pub(crate) filed: BTreeMap<i64, i64>,
 }
 
@@ -58,14 +58,14 @@ impl Aborted {
         self.listed.is_empty() && self.filed.is_empty()
     }
 
-    /// Those that ended in `base..end`.
+    /// Returns the listed transactions whose markers are in `base..end`.
     fn ended_in(&self, base: i64, end: i64) -> &[AbortedTransaction] {
         let from = self.listed.partition_point(|one| one.last_offset < base);
         let upto = self.listed.partition_point(|one| one.last_offset < end);
         self.listed.get(from..upto).unwrap_or_default()
     }
 
-    /// A file has those that ended in `base..end`.
+    /// Records that the transactions with markers in `base..end` are now in an index file.
     fn file(&mut self, base: i64, end: i64) {
         let own = self.ended_in(base, end);
         if let Some(from) = own.iter().map(|one| one.first_offset).min() {
@@ -75,27 +75,27 @@ impl Aborted {
         }
     }
 
-    /// Nothing below is in the log any more; segments begin at `first`.
+    /// Drops the entries below `first`, the base offset of the first remaining segment.
     pub(super) fn trim(&mut self, first: i64) {
         self.filed.retain(|base, _| *base >= first);
         self.listed.retain(|one| one.last_offset >= first);
     }
 
-    /// Forgets those that ended in these offsets, which are those of whole segments.
+    /// Drops the transactions whose markers are in `ended`, which must span whole segments.
     pub(super) fn forget(&mut self, ended: impl RangeBounds<i64>) {
         self.filed.retain(|base, _| !ended.contains(base));
         self.listed.retain(|one| !ended.contains(&one.last_offset));
     }
 }
 
-/// What is to be looked at for a reader.
+/// Result of an index lookup: the matches in memory, and the segments whose index files must be read.
 struct Found {
     listed: Vec<AbortedTransaction>,
     filed: Vec<SegmentName>,
 }
 
 impl Log {
-    /// Keeps that a transaction was aborted whose end has just been appended, or was found by a start.
+    /// Records an aborted transaction whose marker was just appended or was found during recovery.
     pub fn note_aborted(&self, aborted: AbortedTransaction) {
         let mut state = self.inner.aborted.borrow_mut();
         let after = state.listed.last().map_or(-1, |last| last.last_offset);
@@ -107,7 +107,8 @@ impl Log {
         }
     }
 
-    /// Whether the segment in which it ended is complete: a start may see it once more in the WAL.
+    /// Returns whether the marker's segment is complete and has an index file. Recovery may see such a marker again in
+    /// the WAL.
     fn is_filed(&self, aborted: &Aborted, last_offset: i64) -> bool {
         let state = self.inner.state.borrow();
         let after = state
@@ -119,7 +120,8 @@ impl Log {
         })
     }
 
-    /// Whether the next append has to open another segment than the one that begins there.
+    /// Returns whether the active segment, with base offset `active`, has so many aborted transactions that it must be
+    /// rolled.
     pub(super) fn has_many_aborted(&self, active: i64) -> bool {
         let aborted = self.inner.aborted.borrow();
         aborted.listed.len() >= LISTED_MAX && aborted.ended_in(active, i64::MAX).len() >= LISTED_MAX
@@ -151,7 +153,7 @@ impl Log {
         Found { listed, filed }
     }
 
-    /// The aborted transactions that reach into `from..upto`, if memory knows them all.
+    /// Returns the aborted transactions that overlap `from..upto`, or `None` if an index file would have to be read.
     pub fn try_aborted(&self, from: i64, upto: i64) -> Option<Vec<AbortedTransaction>> {
         if self.inner.aborted.borrow().is_empty() {
             return Some(Vec::new());
@@ -160,10 +162,10 @@ impl Log {
         found.filed.is_empty().then_some(found.listed)
     }
 
-    /// The aborted transactions that reach into `from..upto`.
+    /// Returns the aborted transactions that overlap `from..upto`.
     ///
     /// # Errors
-    /// A file that is damaged or cannot be read.
+    /// Fails if a transaction index file is corrupt or unreadable.
     pub fn aborted(
         &self,
         from: i64,
@@ -179,7 +181,7 @@ impl Log {
                     None => {
                         let path = aborted_path(&shared.config.data_dir, self.inner.tp, name);
                         let read = read(&path, name.base).await;
-                        // It may have been deleted while the disk was asked.
+                        // The segment may have been deleted during the read.
                         if read.is_err() && !self.has_segment(name) {
                             continue;
                         }
@@ -199,10 +201,10 @@ impl Log {
         trims.set(trims.get() + 1);
     }
 
-    /// Like [`Self::read`], with the aborted transactions that reach into what was read.
+    /// Reads like [`Self::read`], and also returns the aborted transactions that overlap the returned batches.
     ///
     /// # Errors
-    /// As [`Self::read`], and a file of aborted transactions that is damaged or cannot be read.
+    /// Fails like [`Self::read`], or if a transaction index file is corrupt or unreadable.
     pub async fn read_committed(
         &self,
         from: i64,
@@ -216,14 +218,15 @@ impl Log {
             let read = self.read(from, upto, max_bytes, at_least_one).await?;
             let aborted = self.aborted(from, read.next).await?;
             self.check_timeline(timeline)?;
-            // Records that were read may have gone meanwhile, and with them what says that they do not count.
+            // Retry if records were deleted concurrently: their aborted transaction entries may have been deleted with
+            // them.
             if self.inner.aborted_trims.get() == trims {
                 return Ok((read, aborted));
             }
         }
     }
 
-    /// Writes the file of a segment that is complete up to `end`, if transactions were aborted in it.
+    /// Writes the transaction index file of a segment that ends at offset `end`, if it has aborted transactions.
     pub(crate) async fn write_aborted(
         &self,
         shared: &Shared,
@@ -240,8 +243,8 @@ impl Log {
         write_small(&path, &file, IoClass::WriteBehind)
             .await
             .map_err(StorageError::io("cannot write", &path))?;
-        // Its name too: nothing can make it again.
-        let parent = path.parent().expect("it is in a partition's directory");
+        // Make the directory entry durable too, because this file cannot be rebuilt.
+        let parent = path.parent().expect("file is in a partition directory");
         dir::sync(parent)
             .await
             .map_err(StorageError::unsynced(parent))?;
@@ -280,19 +283,19 @@ fn encode(
     buf.freeze()
 }
 
-/// The entries of a file.
+/// Validates a transaction index file and returns its encoded entries.
 fn decode(path: &Path, bytes: &Bytes, base: i64) -> Result<Bytes, Corrupt> {
     let damaged = |what: &str| Corrupt {
         file: path.into(),
         position: 0,
-        what: format!("the aborted transactions of a segment cannot be read: {what}"),
+        what: format!("invalid transaction index: {what}"),
     };
     let header = FileHeader::require(Kind::Aborted, path, bytes);
     let header = header.map_err(|error| damaged(&error.to_string()))?;
     let mut r = Reader(&header.body);
-    let short = || damaged("it ends too early");
+    let short = || damaged("unexpected end of file");
     if r.i64() != Some(base) {
-        return Err(damaged("they are of another segment"));
+        return Err(damaged("file belongs to another segment"));
     }
     let count = usize::try_from(r.u32().ok_or_else(short)?).unwrap_or(usize::MAX);
     let sum = r.u32().ok_or_else(short)?;
@@ -304,7 +307,7 @@ fn decode(path: &Path, bytes: &Bytes, base: i64) -> Result<Bytes, Corrupt> {
     }
     let entries = bytes.slice(BLOCK_BYTES..end);
     if crc(&entries) != sum {
-        return Err(damaged("their checksum is wrong"));
+        return Err(damaged("checksum mismatch"));
     }
     Ok(entries)
 }
@@ -320,7 +323,7 @@ fn entries_of(entries: &[u8]) -> impl Iterator<Item = AbortedTransaction> {
     })
 }
 
-/// Reads a file's entries and checks them.
+/// Reads and validates the entries of a transaction index file.
 pub(crate) async fn read(path: &Path, base: i64) -> Result<Bytes, ReadError> {
     let failed = |error: std::io::Error| ReadError::Io {
         path: path.into(),

@@ -1,5 +1,4 @@
-//! The append: the batch's offsets, its segment and its place in the order are decided here,
-//! synchronously. No byte is copied.
+//! The append path. Assigns a batch's offsets, segment position and WAL order synchronously, without copying data.
 
 use std::time::Duration;
 
@@ -13,19 +12,20 @@ use crate::error::StorageError;
 use crate::segment::Segment;
 use crate::wal::gather::{Item, Span, Stamp};
 
-/// Positions in a segment have 32 bits in its index.
+/// Maximum segment size, because the index stores positions in 32 bits.
 const SEGMENT_BYTES_MAX: u64 = u32::MAX as u64;
 
 impl Log {
-    /// Appends one validated batch: gives it its offsets and its place in the order. Its base
-    /// offset and leader epoch are patched when it is copied into its commit, so `batch` is kept
-    /// until then. `now_ms` is the time of the append, in Unix ms.
+    /// Appends a validated record batch, assigning its offsets and WAL order.
+    ///
+    /// `batch` is retained until it is copied into a WAL batch, at which point its base offset and leader epoch are
+    /// patched. `now_ms` is the append time in Unix milliseconds.
     ///
     /// # Errors
-    /// A full disk, a log that is dropped or out of service, a batch that no WAL file holds.
+    /// Fails if the disk is full, the log is dropped or offline, or the batch does not fit in a WAL file.
     ///
     /// # Panics
-    /// If `header` is not that of `batch`, or claims no records.
+    /// Panics if `header` does not match `batch` or declares no records.
     pub fn append(
         &self,
         batch: Bytes,
@@ -40,7 +40,7 @@ impl Log {
         self.append_stamped(batch, header, stamp, sync, now_ms)
     }
 
-    /// Appends a batch at an offset that is not below the end.
+    /// Appends a batch at the offset in `stamp`, which must not be below the log end offset.
     #[inline]
     pub(super) fn append_stamped(
         &self,
@@ -53,9 +53,9 @@ impl Log {
         assert_eq!(
             header.total_bytes(),
             batch.len(),
-            "one whole batch is appended"
+            "append takes exactly one complete batch"
         );
-        assert!(header.last_offset_delta >= 0, "a batch has records");
+        assert!(header.last_offset_delta >= 0, "batch must contain records");
         let shared = self.shared()?;
         self.check_changeable()?;
         if shared.is_full() {
@@ -105,7 +105,7 @@ impl Log {
         })
     }
 
-    /// Decides the batch's place in a segment.
+    /// Assigns the batch a position in the active segment, rolling the segment first if needed.
     fn place(&self, header: &BatchHeader, stamp: Stamp, len: u64, now_ms: i64) -> Span {
         let timeline = self.timeline();
         let base = self.inner.appended.get();
@@ -120,7 +120,7 @@ impl Log {
             }
             push_sparingly(&mut state.segments, Segment::new(base, timeline, now_ms));
         }
-        let segment = state.segments.back_mut().expect("one is open now");
+        let segment = state.segments.back_mut().expect("an active segment exists");
         let position = segment.len;
         segment.len += len;
         segment.max_timestamp = segment.max_timestamp.max(header.max_timestamp);
@@ -144,7 +144,7 @@ impl Log {
         }
     }
 
-    /// How long write-cached bytes may stay unsynced; not at all once `flush.bytes` are.
+    /// Returns how long write-cached data may wait for an fsync: `flush.ms`, or zero once `flush.bytes` is reached.
     fn cache_delay(&self, len: u64) -> Duration {
         let config = self.inner.config.borrow();
         let unsynced = self.inner.cached_unsynced.get() + len;
@@ -167,7 +167,7 @@ fn must_roll(state: &Contents, config: &LogConfig, end: i64, len: u64, now_ms: i
     if active.len == 0 {
         return false;
     }
-    // What is appended to cannot be cleaned: it is closed before it is overdue.
+    // The active segment cannot be compacted, so roll it within `max.compaction.lag.ms`.
     let lag_max_ms = config.compact.as_ref().map(|compact| compact.lag_max_ms);
     let segment_ms = lag_max_ms.map_or(config.segment_ms, |lag| lag.min(config.segment_ms));
     active.len + len > config.segment_bytes.min(SEGMENT_BYTES_MAX)

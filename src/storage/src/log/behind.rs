@@ -1,4 +1,4 @@
-//! What of a log is to be written to its segments, carried, or closed.
+//! Tracks a log's unflushed data, and selects the ranges to flush to segments or relocate within the WAL.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -11,20 +11,20 @@ use crate::segment::SegmentName;
 use crate::segment::index::MemIndex;
 use crate::wal::file::WalFile;
 
-/// Bytes `from..upto` of a segment, to be written to its file.
+/// The byte range `from..upto` of a segment, to be flushed to its file.
 pub(crate) struct WriteBehind {
     pub(crate) name: SegmentName,
     pub(crate) from: u64,
     pub(crate) upto: u64,
-    /// The segment ends there: its file gets its exact length.
+    /// Whether `upto` is the end of a closed segment, so that the file is truncated to its exact length.
     pub(crate) completes: bool,
-    /// Where the next segment begins, if it completes.
+    /// Base offset of the next segment. Meaningful only if `completes` is set.
     pub(crate) end: i64,
     pub(crate) segment_bytes_max: u64,
     pub(crate) index: Option<Rc<RefCell<MemIndex>>>,
 }
 
-/// How many bytes of the segment are durable, wherever they are.
+/// Returns the byte position up to which the segment's data is durable in the WAL, if it has durable unflushed extents.
 fn durable_bytes(state: &Contents, base: i64, durable: i64) -> Option<u64> {
     let mut upto = None;
     for run in state.tail.outstanding() {
@@ -39,8 +39,8 @@ fn durable_bytes(state: &Contents, base: i64, durable: i64) -> Option<u64> {
 }
 
 impl Log {
-    /// The next piece of the oldest segment that is not wholly in its file, if there is a whole
-    /// block of it or it is closed.
+    /// Returns the next range to flush from the oldest incompletely flushed segment, if there is at least one whole
+    /// block or the segment is closed.
     pub(crate) fn next_write_behind(&self) -> Option<WriteBehind> {
         if self.is_dropped() || self.health().is_err() {
             return None;
@@ -54,7 +54,7 @@ impl Log {
         let segment = state.segments.get(at).filter(|found| found.base == first)?;
         let next = state.segments.get(at + 1);
         let durable_bytes = durable_bytes(&state, segment.base, durable)?;
-        // Until its producers are known, what was aborted in it is not.
+        // The segment's aborted transactions are unknown until the recovered producer state has been replayed.
         let completes =
             segment.closed && durable_bytes == segment.len && !self.has_unread_producers();
         let upto = if completes {
@@ -74,13 +74,13 @@ impl Log {
         })
     }
 
-    /// Whether so much is outstanding that it is worth a write, and its sync.
+    /// Returns whether the log has enough unflushed data to justify a write and an fsync.
     pub(crate) fn is_far_behind(&self) -> bool {
         let shared = self.inner.shared.upgrade();
         shared.is_some_and(|shared| self.outstanding() >= shared.config.write_behind_bytes)
     }
 
-    /// That piece is durable in the file.
+    /// Records that `piece` is durable in the segment file.
     pub(crate) fn written_behind(&self, piece: &WriteBehind) {
         let mut state = self.inner.state.borrow_mut();
         let Some(segment) = state
@@ -90,7 +90,7 @@ impl Log {
         else {
             return;
         };
-        assert_eq!(segment.durable_len, piece.from, "one writer at a time");
+        assert_eq!(segment.durable_len, piece.from, "a segment has only one writer at a time");
         segment.durable_len = piece.upto;
         if segment.is_complete() {
             segment.index = None;
@@ -101,13 +101,13 @@ impl Log {
         self.mark_changed();
     }
 
-    /// The outstanding run that holds this byte of the segment.
+    /// Returns the unflushed extent that contains this byte position of the segment.
     pub(crate) fn run_at_position(&self, base: i64, position: u64) -> Option<Run> {
         let state = self.inner.state.borrow();
         state.tail.outstanding_at(base, position).cloned()
     }
 
-    /// Whether some run that no segment holds lies in such a file.
+    /// Returns whether any unflushed extent is in a WAL file that matches `is_old`.
     pub(crate) fn has_runs_in(&self, is_old: impl Fn(&WalFile) -> bool) -> bool {
         let state = self.inner.state.borrow();
         if planted::is(Planted::CarryLost) {
@@ -117,8 +117,8 @@ impl Log {
         state.tail.outstanding().any(|run| is_old(&run.place.file))
     }
 
-    /// Durable runs that only this WAL file has, in groups that follow each other in one segment
-    /// and are together no longer than `bytes_max`, or one run.
+    /// Returns the durable, unflushed extents in WAL files that match `is_old`. Each group is contiguous within one
+    /// segment, and is either at most `bytes_max` long or a single extent.
     pub(crate) fn runs_only_in(
         &self,
         is_old: impl Fn(&WalFile) -> bool,
@@ -154,7 +154,8 @@ impl Log {
         groups
     }
 
-    /// Whether a closed segment waits to be completed: its remainder need not be carried.
+    /// Returns whether the oldest unflushed data belongs to a closed segment, which can be flushed completely instead
+    /// of relocated.
     pub(crate) fn has_closed_outstanding(&self) -> bool {
         let state = self.inner.state.borrow();
         let first = state.tail.outstanding().next().map(|run| run.span.segment);
@@ -164,7 +165,7 @@ impl Log {
             .any(|segment| Some(segment.base) == first && segment.closed)
     }
 
-    /// Nothing is appended to the active segment any more: the next append opens another.
+    /// Closes the active segment, so that the next append starts a new one.
     pub(crate) fn close_active(&self) {
         let mut state = self.inner.state.borrow_mut();
         if let Some(active) = state.segments.back_mut().filter(|active| active.len > 0) {

@@ -1,5 +1,5 @@
-//! Cold reads: from a segment's file, in chunks through the shard's cache, with the next chunks
-//! read ahead. Nothing is served before its header fits its place and its checksum is right.
+//! Cold reads: reads from segment files, in chunks, through the read cache and with read-ahead. A batch is returned
+//! only after its offset, leader epoch and checksum have been validated.
 
 use std::cell::OnceCell;
 use std::path::PathBuf;
@@ -18,19 +18,19 @@ use crate::segment::index::{CHANGED_CHUNK, IndexEntry, MemIndex};
 use crate::segment::{Lease, SegmentName, index_path, log_path};
 use crate::storage::Shared;
 
-/// A batch's checksum covers it from here on.
+/// Position in a record batch at which its CRC coverage starts.
 const CRC_FROM: usize = 21;
 
-/// A segment being read.
+/// A read handle for one segment file.
 struct Window {
     log: Log,
     shared: Rc<Shared>,
     path: PathBuf,
     name: SegmentName,
-    /// Held for as long as the file is read.
+    /// Prevents deletion of the file during the read.
     _lease: Lease,
     limit: u64,
-    /// Once it was needed: it knows what a cleaning has written.
+    /// The segment's index, once loaded. For a compacted segment it provides the chunk checksums.
     index: OnceCell<Rc<MemIndex>>,
 }
 
@@ -44,10 +44,10 @@ impl Window {
 
     fn damaged(&self, position: u64, what: &str) -> ReadError {
         if self.log.is_dropped() || !self.log.has_segment(self.name) {
-            // It is being removed, and cut shorter for it.
+            // Not corruption: the segment is being deleted, which truncates its file first.
             return ReadError::Io {
                 path: self.path.clone(),
-                what: "the segment is removed".to_owned(),
+                what: "the segment was deleted".to_owned(),
             };
         }
         let damage = Corrupt {
@@ -59,11 +59,11 @@ impl Window {
         ReadError::Corrupt(damage)
     }
 
-    /// The `n`-th chunk, as far as the limit.
+    /// Returns chunk `n`, cut off at the read limit.
     async fn chunk(&self, n: u64) -> Result<Bytes, ReadError> {
         let begin = n * CHUNK_BYTES;
         let len = self.limit.saturating_sub(begin).min(CHUNK_BYTES);
-        let len = usize::try_from(len).expect("a chunk's length");
+        let len = usize::try_from(len).expect("chunk size fits in usize");
         let tp = self.log.topic_partition();
         let key = Key::Chunk(tp, self.name, n);
         let _loading = match self.shared.cache.bytes_or_load(key, len).await {
@@ -76,9 +76,9 @@ impl Window {
         let bytes = file.read(IoClass::ColdRead, begin, whole).await;
         let bytes = bytes.map_err(|error| self.failed(&error))?;
         if bytes.len() < len {
-            return Err(self.damaged(begin + bytes.len() as u64, "the segment ends too early"));
+            return Err(self.damaged(begin + bytes.len() as u64, "segment file is shorter than expected"));
         }
-        // What lies beyond the limit may be written later: it is not to be remembered.
+        // Do not cache bytes beyond the limit, because they may still be written.
         let bytes = bytes.slice(..len);
         let index = self.index.get();
         if let Some(at) = index.and_then(|index| index.changed_chunk(begin, &bytes)) {
@@ -87,18 +87,18 @@ impl Window {
         Ok(self.shared.cache.keep_bytes(key, bytes))
     }
 
-    /// The slices of `begin..end`, one a chunk.
+    /// Returns the byte range `begin..end` as one slice per chunk.
     async fn slices(&self, begin: u64, end: u64) -> Result<Vec<Bytes>, ReadError> {
         let mut slices = Vec::new();
         let mut at = begin;
         while at < end {
             let n = at / CHUNK_BYTES;
             let chunk = self.chunk(n).await?;
-            let from = usize::try_from(at % CHUNK_BYTES).expect("below a chunk's length");
+            let from = usize::try_from(at % CHUNK_BYTES).expect("value is below the chunk size");
             let upto = (end - n * CHUNK_BYTES).min(chunk.len() as u64);
-            let upto = usize::try_from(upto).expect("below a chunk's length");
+            let upto = usize::try_from(upto).expect("value is below the chunk size");
             if from >= upto {
-                return Err(self.damaged(at, "the segment ends too early"));
+                return Err(self.damaged(at, "segment file is shorter than expected"));
             }
             slices.push(chunk.slice(from..upto));
             at = n * CHUNK_BYTES + upto as u64;
@@ -106,12 +106,12 @@ impl Window {
         Ok(slices)
     }
 
-    /// The header of the batch at `position`, which has to have the offset, or after a cleaning one
-    /// above it, and to end below the limit.
+    /// Reads and validates the batch header at `position`. The batch must end within the limit and start at `offset`,
+    /// or above it where offset gaps are possible.
     async fn header(&self, position: u64, offset: Option<i64>) -> Result<BatchHeader, ReadError> {
         let end = position + HEADER_BYTES as u64;
         if end > self.limit {
-            return Err(self.damaged(position, "the segment ends in a batch's header"));
+            return Err(self.damaged(position, "segment ends inside a record batch header"));
         }
         let slices = self.slices(position, end).await?;
         let header = match slices.as_slice() {
@@ -119,24 +119,25 @@ impl Window {
             many => BatchHeader::parse(&many.concat()),
         };
         let Ok(header) = header else {
-            return Err(self.damaged(position, "no batch begins here"));
+            return Err(self.damaged(position, "invalid record batch header"));
         };
         let gaps_upto = self.log.gaps_upto();
         if offset.is_some_and(|offset| !self.name.follows(offset, header.base_offset, gaps_upto)) {
-            return Err(self.damaged(position, "a batch has another offset than its place says"));
+            return Err(self.damaged(position, "record batch has an unexpected base offset"));
         }
-        // The epoch lies outside the checksum. The log's start may lie inside the batch.
+        // The CRC does not cover the leader epoch. Look it up by last offset, because the log start offset may be
+        // inside the batch.
         let epoch = self.log.epoch_at(header.last_offset());
         if epoch.is_some_and(|epoch| epoch != header.partition_leader_epoch) {
-            return Err(self.damaged(position, "a batch has another leader epoch than its log"));
+            return Err(self.damaged(position, "record batch leader epoch does not match the log's epoch history"));
         }
         if header.last_offset_delta < 0 || position + header.total_bytes() as u64 > self.limit {
-            return Err(self.damaged(position, "a batch is longer than its segment"));
+            return Err(self.damaged(position, "record batch extends past the end of the segment"));
         }
         Ok(header)
     }
 
-    /// Finds the batch's checksum right, or the batch damaged.
+    /// Verifies the batch's CRC, and takes the log offline on a mismatch.
     async fn check(&self, position: u64, header: &BatchHeader) -> Result<(), ReadError> {
         let slices = self
             .slices(position, position + header.total_bytes() as u64)
@@ -148,7 +149,7 @@ impl Window {
             skip = skip.saturating_sub(slice.len());
         }
         if computed != header.crc {
-            return Err(self.damaged(position, "a batch's checksum is wrong"));
+            return Err(self.damaged(position, "record batch CRC mismatch"));
         }
         Ok(())
     }
@@ -161,9 +162,9 @@ impl Window {
             let key = Key::Chunk(window.log.topic_partition(), window.name, n);
             if n * CHUNK_BYTES < window.limit && !cache.has(key) {
                 let window = Rc::clone(&window);
-                // What goes wrong here goes wrong again for the reader that needs it.
+                // Read-ahead ignores errors: the reader that needs the chunk will hit them again.
                 let reading = async move {
-                    // The reader may have come there before.
+                    // The reader may already have loaded this chunk.
                     if !window.shared.cache.has(key) && window.chunk(n).await.is_ok() {
                         window.shared.cache.note_ahead(key);
                     }
@@ -189,7 +190,7 @@ impl Log {
         })
     }
 
-    /// Takes what is wanted of a segment. `false`: enough was taken.
+    /// Adds batches from a segment to `read`, within the limits in `want`. Returns `false` if a limit was reached.
     pub(super) async fn read_segment(
         &self,
         read: &mut Read,
@@ -215,7 +216,7 @@ impl Log {
             let len = header.total_bytes();
             if header.next_offset() > *at {
                 if !want.takes(&taken, header.next_offset(), len) {
-                    // Cleaning may have left nothing up to where the reader wants to go.
+                    // Compaction may have removed every record up to the requested end offset.
                     if header.base_offset >= want.upto {
                         *at = want.upto;
                     }
@@ -238,13 +239,13 @@ impl Log {
         if !more {
             window.read_ahead(position);
         } else if source.complete_len == Some(source.limit) {
-            // Cleaning may have left nothing at the segment's end.
+            // Compaction may have removed the records at the end of the segment.
             *at = source.next.map_or(*at, |next| next.max(*at));
         }
         Ok(more)
     }
 
-    /// An entry of the segment's index: the memory's, the file's, or a rebuilt one's.
+    /// Looks up an entry in the segment's index, using the in-memory index, the index file, or a rebuilt index.
     async fn find(
         &self,
         window: &Window,
@@ -302,7 +303,7 @@ impl Log {
             .unwrap_or(start))
     }
 
-    /// The offset of a batch in the segment before which every batch is older.
+    /// Returns the offset of a batch in the segment such that all earlier batches are older than `timestamp`.
     pub(super) async fn offset_before_timestamp(
         &self,
         base: i64,
@@ -323,7 +324,7 @@ impl Log {
             }
         };
         if source.complete_len.is_none() {
-            // The tail is near: its index in memory serves if it has the beginning.
+            // The segment is not complete yet. Use its in-memory index if that covers the start of the segment.
             let state = self.inner.state.borrow();
             let index = state
                 .segments
@@ -347,7 +348,7 @@ impl Log {
     }
 }
 
-/// Walks the whole segment once.
+/// Rebuilds the index by scanning the whole segment.
 async fn rebuild(window: &Window) -> Result<MemIndex, ReadError> {
     let mut index = MemIndex::default();
     let mut position = 0;

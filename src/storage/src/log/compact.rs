@@ -1,9 +1,8 @@
-//! What of a log compaction may clean, and putting a cleaned segment in the place of those it was
-//! made of.
+//! Selects a log's segments for compaction and swaps in the compacted result.
 //!
-//! Only segments that are closed, complete in their files and not the last are ever given out: what
-//! is appended to, and what the WAL still cares for, is out of reach. Nothing is removed here: what
-//! [`Log::replace`] returns may go once a checkpoint without it is durable.
+//! Only closed, fully flushed segments other than the last are eligible, so compaction never touches the active segment
+//! or data that depends on the WAL. This module deletes nothing: the files returned by [`Log::replace`] may be deleted
+//! once a checkpoint without them is durable.
 
 use tailwater_shards::planted::{self, Planted};
 
@@ -12,28 +11,28 @@ use crate::config::Compaction;
 use crate::ids::Timeline;
 use crate::segment::{Lease, Segment, SegmentName};
 
-/// How dirty a log is.
+/// A log's compaction backlog.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Dirt {
-    /// Bytes that no cleaning has seen, in millionths of all that could be cleaned.
+    /// Bytes not yet compacted, in millionths of all cleanable bytes.
     pub(crate) ratio: u32,
-    /// Whether it is time, by the ratio or by `max.compaction.lag.ms`.
+    /// Whether the dirty ratio or `max.compaction.lag.ms` calls for compaction now.
     pub(crate) due: bool,
 }
 
-/// A segment that is to be cleaned. Its file stays for as long as this is held.
+/// An input segment of a compaction. Its file is not deleted while this value exists.
 #[derive(Debug, Clone)]
 pub(crate) struct CleanSource {
     pub(crate) name: SegmentName,
     pub(crate) _lease: Lease,
     pub(crate) len: u64,
-    /// Where the next segment begins.
+    /// Base offset of the next segment.
     pub(crate) end: i64,
     pub(crate) created_ms: i64,
     pub(crate) modified_ms: i64,
 }
 
-/// The file of a segment that no log has any more.
+/// A segment file that its log no longer references and that awaits deletion.
 #[derive(Debug)]
 pub(crate) struct Doomed {
     pub(crate) name: SegmentName,
@@ -49,7 +48,8 @@ impl From<Segment> for Doomed {
     }
 }
 
-/// The segments before the last, with where each ends.
+/// Iterates over the closed segments, except the last segment, that end at or below `durable`, each with its end
+/// offset.
 fn closed(state: &Contents, durable: i64) -> impl Iterator<Item = (&Segment, i64)> {
     let ends = state.segments.iter().skip(1).map(|next| next.base);
     state
@@ -60,7 +60,7 @@ fn closed(state: &Contents, durable: i64) -> impl Iterator<Item = (&Segment, i64
 }
 
 impl Log {
-    /// How the log is to be cleaned, if it is and can be.
+    /// Returns the compaction settings, or `None` if the log is not compacted or cannot be.
     pub(crate) fn compaction(&self) -> Option<Compaction> {
         if self.is_dropped() || self.health().is_err() || self.inner.uncleanable.get() {
             return None;
@@ -68,7 +68,7 @@ impl Log {
         self.inner.config.borrow().compact.clone()
     }
 
-    /// Where cleaning has to begin to look for what is new.
+    /// Returns the first dirty offset, at which the next offset map starts.
     pub(crate) fn first_dirty(&self) -> i64 {
         self.inner
             .cleaned_upto
@@ -76,7 +76,7 @@ impl Log {
             .max(self.inner.log_start.get())
     }
 
-    /// Below it a cleaning may have left records out, also one that did not come to its end.
+    /// Returns the offset below which compaction, including an interrupted one, may have removed records.
     pub fn cleaned_end(&self) -> i64 {
         let state = self.inner.state.borrow();
         let bases = state.segments.iter().skip(1).map(|next| next.base);
@@ -87,25 +87,25 @@ impl Log {
         ends.max().unwrap_or(0).max(self.inner.cleaned_upto.get())
     }
 
-    /// Every record below has been seen.
+    /// Records that compaction has processed all records below `upto`.
     pub(crate) fn set_cleaned(&self, upto: i64) {
         let before = self.inner.cleaned_upto.get();
         self.inner.cleaned_upto.set(before.max(upto));
         self.mark_changed();
     }
 
-    /// `segment.bytes`.
+    /// Returns `segment.bytes`.
     pub(crate) fn segment_bytes(&self) -> u64 {
         self.inner.config.borrow().segment_bytes
     }
 
-    /// It is not cleaned any more in the life of this process: a segment of it is rotten.
+    /// Excludes the log from compaction until the next restart, because a segment is corrupt.
     pub(crate) fn never_clean(&self) {
         self.inner.uncleanable.set(true);
     }
 
-    /// Whether a cleaning or a truncation may have left orphans, for which nobody has looked yet: also where the log
-    /// is not compacted any more.
+    /// Returns whether the log still needs a sweep for orphan files left by a compaction or truncation. This also
+    /// applies if compaction has since been disabled.
     pub(crate) fn wants_sweep(&self) -> bool {
         let compacts = self.inner.config.borrow().compact.is_some();
         (compacts || self.inner.was_compacted.get() || self.timeline() > Timeline::FIRST)
@@ -115,12 +115,12 @@ impl Log {
             && self.health().is_ok()
     }
 
-    /// Whether orphans are still to be looked for; asked once.
+    /// Marks the log as swept. Returns `true` on the first call only.
     pub(crate) fn take_unswept(&self) -> bool {
         !self.inner.swept.replace(true)
     }
 
-    /// The segments of which something is durable in a file.
+    /// Returns the names of the segments that have durable data in a file.
     pub(crate) fn names_with_file(&self) -> Vec<SegmentName> {
         let state = self.inner.state.borrow();
         let segments = state.segments.iter();
@@ -137,7 +137,7 @@ impl Log {
         segment.is_some_and(|segment| segment.name() == name)
     }
 
-    /// How dirty it is, as Kafka's LogCleanerManager reckons; `None` if nothing is to be cleaned.
+    /// Computes the dirty ratio like Kafka's `LogCleanerManager`. Returns `None` if there is nothing to compact.
     pub(crate) fn dirt(&self, now_ms: i64) -> Option<Dirt> {
         let compaction = self.compaction()?;
         let first_dirty = self.first_dirty();
@@ -159,14 +159,14 @@ impl Log {
             return None;
         }
         let ratio = u128::from(dirty) * 1_000_000 / u128::from(clean + dirty);
-        let ratio = u32::try_from(ratio).expect("a part of the whole");
+        let ratio = u32::try_from(ratio).expect("ratio is at most one million");
         Some(Dirt {
             ratio,
             due: overdue || ratio > compaction.dirty_ratio_min,
         })
     }
 
-    /// The segments that may be cleaned now, from the log's first on.
+    /// Returns the segments that may be compacted now, starting with the log's first segment.
     pub(crate) fn clean_sources(&self, now_ms: i64) -> Vec<CleanSource> {
         let Some(compaction) = self.compaction() else {
             return Vec::new();
@@ -190,9 +190,8 @@ impl Log {
         sources
     }
 
-    /// Puts `new`, or nothing, in the place of `sources`, which the caller has made it of and whose
-    /// file is durable. Returns the files that may go later; `None` if the log has changed so that
-    /// nothing was done.
+    /// Replaces `sources` with `new`, their compacted version, whose file must be durable. With `None`, only removes
+    /// them. Returns the obsolete files, or `None` if the log changed concurrently and nothing was replaced.
     pub(crate) fn replace(
         &self,
         sources: &[CleanSource],
@@ -214,11 +213,11 @@ impl Log {
         {
             return None;
         }
-        // What memory has of these segments lies elsewhere in the new one.
+        // Drop the cached extents of these segments, because their positions differ in the new segment.
         let kept_from = state.segments.get(end).map_or(i64::MAX, |next| next.base);
         let outstanding = state.tail.drop_below(kept_from);
         if !planted::is(Planted::ActiveSegmentCleaned) {
-            assert_eq!(outstanding, 0, "only what is complete is cleaned");
+            assert_eq!(outstanding, 0, "only fully flushed segments are compacted");
         }
         let doomed = state.segments.drain(begin..end).map(Doomed::from).collect();
         self.inner.aborted.borrow_mut().forget(first..kept_from);
@@ -234,7 +233,7 @@ impl Log {
     }
 }
 
-/// Whether `min.compaction.lag.ms` keeps a segment from being cleaned.
+/// Returns whether the segment is too young to compact under `min.compaction.lag.ms`.
 fn is_young(segment: &Segment, compaction: &Compaction, now_ms: i64) -> bool {
     compaction.lag_min_ms > 0 && segment.newest_ms() > now_ms.saturating_sub(compaction.lag_min_ms)
 }

@@ -1,4 +1,4 @@
-//! A log that copies another: batches keep their offsets and epochs, and epochs are given, not counted.
+//! Follower appends: batches keep the offsets and leader epochs that the source log assigned.
 
 use bytes::Bytes;
 use tailwater_record::BatchHeader;
@@ -9,14 +9,15 @@ use crate::wal::Ticket;
 use crate::wal::gather::{Item, Mark, Stamp};
 
 impl Log {
-    /// Appends a batch of another log byte for byte; it is durable when its commit is. It may leave a gap after the log's end.
+    /// Appends a batch from another log unchanged. The batch is durable when its WAL batch is. It may start above the
+    /// log end offset, leaving a gap.
     ///
     /// # Errors
-    /// As of [`Log::append`], and [`StorageError::Misplaced`] for a batch that begins below the end or is of an
-    /// earlier epoch than the last.
+    /// Fails like [`Log::append`], and with [`StorageError::Misplaced`] if the batch starts below the log end offset or
+    /// its epoch is older than the last one.
     ///
     /// # Panics
-    /// As [`Log::append`].
+    /// Panics in the same cases as [`Log::append`].
     pub fn append_as_is(
         &self,
         batch: Bytes,
@@ -42,11 +43,11 @@ impl Log {
         Ok(appended)
     }
 
-    /// Begins a leader epoch at the log's end. Once the ticket is durable a start knows where the epoch began,
-    /// also if nothing is ever appended in it.
+    /// Starts a leader epoch at the log end offset. Once the returned WAL sequence number is durable, recovery restores
+    /// the epoch's start offset even if the epoch has no records.
     ///
     /// # Errors
-    /// An epoch before the last; a log that is dropped, out of service or being truncated.
+    /// Fails if the epoch is older than the last one, or if the log is dropped, offline or being truncated.
     pub fn begin_epoch(&self, epoch: i32) -> Result<Ticket, StorageError> {
         let shared = self.shared()?;
         let offset = self.inner.appended.get();
@@ -62,18 +63,19 @@ impl Log {
         Ok(shared.wal.push(Item::Mark { log, mark, offset }, None))
     }
 
-    /// The leader, which is elsewhere, has come to this epoch. Where the epoch begins its first batch will say.
+    /// Records that the remote leader has reached this epoch. The epoch's first batch will determine its start offset.
     pub fn learn_epoch(&self, epoch: i32) {
         self.inner.leader_epoch.set(self.leader_epoch().max(epoch));
     }
 
-    /// The last epoch that has begun in this log.
+    /// Returns the latest leader epoch that has a start offset in this log.
     #[must_use]
     pub fn last_epoch(&self) -> Option<i32> {
         self.inner.state.borrow().epochs.latest()
     }
 
-    /// When the last batch was appended, in Unix ms; after a start it may be an earlier time. None if it has none.
+    /// Returns the time of the last append in Unix milliseconds, or `None` if the log has no segments. After a restart
+    /// the time may be earlier than the actual one.
     #[must_use]
     pub fn appended_ms(&self) -> Option<i64> {
         self.inner
@@ -84,7 +86,7 @@ impl Log {
             .map(|last| last.modified_ms)
     }
 
-    /// Above this offset each appended batch begins where the one before ends.
+    /// Returns the offset above which appended batches are contiguous.
     pub(crate) fn gaps_upto(&self) -> i64 {
         self.inner.gaps_upto.get()
     }
@@ -95,7 +97,7 @@ impl Log {
             epoch,
         } = stamp;
         let (end, last_epoch) = (self.inner.appended.get(), self.last_epoch().unwrap_or(-1));
-        // Far from where sums of offsets overflow.
+        // The upper bound keeps offset arithmetic far from overflow.
         if (end..i64::MAX / 2).contains(&offset) && epoch >= last_epoch {
             return Ok(());
         }

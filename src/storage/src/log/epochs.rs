@@ -1,6 +1,6 @@
-//! Where each leader epoch of a log began, as Kafka's leader epoch checkpoint has it.
+//! Start offset of each leader epoch of a log, like Kafka's leader epoch checkpoint.
 //!
-//! Invariant: epochs and start offsets both rise.
+//! Invariant: both epochs and start offsets are strictly increasing.
 
 /// The epochs of one log, oldest first.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -25,7 +25,7 @@ impl Epochs {
         self.entries.last().map(|(epoch, _)| *epoch)
     }
 
-    /// The epoch begins at the offset. An epoch in which nothing was appended leaves no trace.
+    /// Records that `epoch` starts at offset `start`. Earlier epochs without records are removed.
     pub(crate) fn begin(&mut self, epoch: i32, start: i64) {
         if self.latest().is_some_and(|latest| latest >= epoch) {
             return;
@@ -38,18 +38,18 @@ impl Epochs {
             self.entries.pop();
         }
         if self.entries.is_empty() {
-            // Most logs have one.
+            // Most logs have only one epoch.
             self.entries.reserve_exact(1);
         }
         self.entries.push((epoch, start));
     }
 
-    /// Epochs that began at the offset or after it never did.
+    /// Removes the epochs that start at or after `end`.
     pub(crate) fn cut_back(&mut self, end: i64) {
         self.entries.retain(|(_, start)| *start < end);
     }
 
-    /// The epoch of the record at the offset.
+    /// Returns the leader epoch of the record at `offset`.
     pub(crate) fn at(&self, offset: i64) -> Option<i32> {
         let after = self.entries.partition_point(|(_, start)| *start <= offset);
         after
@@ -58,8 +58,8 @@ impl Epochs {
             .map(|(epoch, _)| *epoch)
     }
 
-    /// Kafka's OffsetForLeaderEpoch: the largest epoch up to the one asked for, and where the next
-    /// one began; `end` for the latest. `None` when the epoch is newer than any here.
+    /// Implements OffsetForLeaderEpoch: returns the largest epoch not above `epoch` and the start offset of the next
+    /// epoch, or `end` for the latest epoch. Returns `None` if `epoch` is newer than all known epochs.
     pub(crate) fn end_of(&self, epoch: i32, end: i64) -> Option<(i32, i64)> {
         if epoch < 0 {
             return None;
@@ -76,8 +76,8 @@ impl Epochs {
         }
     }
 
-    /// Epochs that ended at or before the log's start are forgotten; the one that holds it stays
-    /// and begins there.
+    /// Removes the epochs that end at or before `log_start`, and moves the start of the epoch that contains it up to
+    /// `log_start`.
     pub(crate) fn trim_start(&mut self, log_start: i64) {
         let after = self
             .entries
@@ -117,7 +117,7 @@ mod tests {
         epochs.begin(6, 10);
         assert_eq!(epochs.entries(), [(2, 0), (6, 10)]);
         epochs.begin(4, 12);
-        assert_eq!(epochs.entries(), [(2, 0), (6, 10)], "an epoch never falls");
+        assert_eq!(epochs.entries(), [(2, 0), (6, 10)], "an older epoch must be ignored");
     }
 
     #[test]

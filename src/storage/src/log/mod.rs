@@ -1,12 +1,14 @@
-//! One partition's log: its segments, its tail, its epochs and its ends.
+//! The log of one partition: its segments, tail, leader epochs and offsets.
 //!
-//! Owns the order of one partition's batches and where each of them is. Knows nothing of high
-//! watermarks: a caller says up to which offset it wants to read. Appends and everything that
-//! moves an end are synchronous; only reads of what memory no longer has await.
+//! A log tracks the order and location of its partition's batches. It does not know the high watermark; callers pass
+//! the upper bound of each read. Appends and offset updates are synchronous, and reads await only when the data is no
+//! longer in memory.
 //!
-//! Invariants: log start <= durable end <= written end <= appended end; every byte between the
-//! start of the first segment and the appended end is in a segment's durable part, in the tail, or
-//! on its way into a commit.
+//! Invariants:
+//!
+//! - log start offset <= log end offset, and durable offset <= written offset <= log end offset.
+//! - Every byte from the start of the first segment to the log end offset is in the durable part of a segment file, in
+//!   the tail, or queued for a WAL batch.
 
 mod aborted;
 mod append;
@@ -53,7 +55,7 @@ use crate::wal::gather::{Item, Mark};
 pub(crate) use crate::wal::tenant::Run;
 use crate::wal::tenant::Tenant;
 
-/// A partition's log. Cloning gives another handle to the same log.
+/// A partition's log. Clones are handles to the same log.
 #[derive(Clone)]
 pub struct Log {
     inner: Rc<Inner>,
@@ -62,45 +64,45 @@ pub struct Log {
 struct Inner {
     tp: TopicPartition,
     shared: Weak<Shared>,
-    /// The logs of a topic share it.
+    /// Shared by all logs of a topic.
     config: RefCell<Rc<LogConfig>>,
     appended: Cell<i64>,
     written: Cell<i64>,
     durable: Cell<i64>,
     log_start: Cell<i64>,
-    /// The log start that a durable WAL entry has: nothing above it may be unlinked.
+    /// The log start offset that is durable in the WAL. No data above it may be deleted.
     durable_log_start: Cell<i64>,
     leader_epoch: Cell<i32>,
-    /// Durable bytes that no segment holds.
+    /// Bytes that are durable in the WAL but not yet flushed to a segment.
     outstanding: Cell<u64>,
     cached_unsynced: Cell<u64>,
-    /// Compaction has seen every record below.
+    /// Compaction has processed all records below this offset.
     cleaned_upto: Cell<i64>,
-    /// Compaction has taken something away: only then may a segment's last offsets be missing.
+    /// Whether compaction has removed records. Only then may offsets be missing at the end of a segment.
     has_gaps: Cell<bool>,
-    /// The last gap between batches that were appended as they came ends here.
+    /// End of the last offset gap created by a follower append.
     gaps_upto: Cell<i64>,
     timeline: Cell<Timeline>,
     truncating: Cell<bool>,
-    /// It is known to have been compacted in this process's life or before: a cleaning may have left
-    /// something behind.
+    /// Whether compaction is known to have been enabled, in this run or an earlier one, and so may have left orphan
+    /// files.
     was_compacted: Cell<bool>,
-    /// Files that no segment is were looked for and removed.
+    /// Whether the sweep for orphan files has run.
     swept: Cell<bool>,
-    /// A segment is rotten: compaction leaves the log alone.
+    /// Whether compaction skips this log because a segment is corrupt.
     uncleanable: Cell<bool>,
     entry_in_plan: Cell<usize>,
-    /// The last segment of which was said that a time in the future keeps it.
+    /// Base offset of the last segment reported as retained because of a future timestamp.
     told_of_future: Cell<i64>,
-    /// It is in the set of those changed since the last checkpoint.
+    /// Whether the log is in the list of logs changed since the last checkpoint.
     changed: Cell<bool>,
     dropped: Cell<bool>,
-    /// A caller has opened it, not only recovery.
+    /// Whether a caller has opened the log, as opposed to recovery only.
     opened: Cell<bool>,
     state: RefCell<Contents>,
     observation: RefCell<Observation>,
     aborted: RefCell<Aborted>,
-    /// How often aborted transactions were forgotten because their records went.
+    /// Incremented whenever aborted transactions are dropped together with their records.
     aborted_trims: Cell<u64>,
     damage: RefCell<Option<Box<Corrupt>>>,
 }
@@ -109,12 +111,13 @@ struct Contents {
     segments: VecDeque<Segment>,
     tail: Tail,
     epochs: Epochs,
-    /// The tickets of what is not durable yet: (end offset, ticket), one for each commit.
+    /// End offset and WAL sequence number of the appends that are not yet durable, one pair per WAL batch.
     tickets: VecDeque<(i64, Ticket)>,
 }
 
 impl Log {
-    /// The log that recovery has `found`, whose runs lie in the `old` WAL files. `config` holds until it is opened.
+    /// Creates a log from the recovered state `found`, whose extents are in the `old` WAL files. `config` applies until
+    /// the log is opened.
     pub(crate) fn new(
         tp: TopicPartition,
         shared: Weak<Shared>,
@@ -172,7 +175,7 @@ impl Log {
         }
     }
 
-    /// The partition whose log this is.
+    /// Returns the log's partition.
     #[must_use]
     pub fn topic_partition(&self) -> TopicPartition {
         self.inner.tp
@@ -192,7 +195,7 @@ impl Log {
         }
     }
 
-    /// Takes the topic's new configuration; it holds from the next append on.
+    /// Sets the topic configuration, effective from the next append.
     pub fn configure(&self, config: impl Into<Rc<LogConfig>>) {
         let before = self.inner.config.replace(config.into());
         self.inner.was_compacted.set(
@@ -212,36 +215,36 @@ impl Log {
             .ok_or(StorageError::ShuttingDown)
     }
 
-    /// The next offset to be given: Kafka's log end offset.
+    /// Returns the log end offset: the next offset to be assigned.
     #[must_use]
     pub fn appended_end(&self) -> AppendedEnd {
         AppendedEnd(self.inner.appended.get())
     }
 
-    /// Below it, every byte survives the process.
+    /// Returns the offset below which all data survives a process crash.
     #[must_use]
     pub fn written_end(&self) -> WrittenEnd {
         WrittenEnd(self.inner.written.get())
     }
 
-    /// Below it, every byte survives a power cut.
+    /// Returns the offset below which all data survives power loss.
     #[must_use]
     pub fn durable_end(&self) -> DurableEnd {
         DurableEnd(self.inner.durable.get())
     }
 
-    /// The log start offset: nothing below is read any more.
+    /// Returns the log start offset.
     #[must_use]
     pub fn log_start(&self) -> i64 {
         self.inner.log_start.get()
     }
 
-    /// The ticket of the append that holds the offset, while it is not durable. What is durable
-    /// or not appended has none.
+    /// Returns the WAL sequence number of the append that contains `offset`, or `None` if the offset is already durable
+    /// or not yet appended.
     #[must_use]
     pub fn ticket_of(&self, offset: i64) -> Option<Ticket> {
         let state = self.inner.state.borrow();
-        // Mostly it is the record that was appended last.
+        // Fast path: callers usually ask for the most recently appended record.
         if let Some((end, ticket)) = state.tickets.back()
             && *end == offset + 1
             && offset >= self.inner.durable.get()
@@ -257,13 +260,14 @@ impl Log {
             .map(|(_, ticket)| *ticket)
     }
 
-    /// A ticket that covers the move of the log start up to the offset, while that is not durable.
+    /// Returns a WAL sequence number that covers advancing the log start offset to `offset`, or `None` if that is
+    /// already durable.
     ///
     /// # Panics
-    /// If its [`Storage`](crate::Storage) is gone.
+    /// Panics if the log's [`Storage`](crate::Storage) has been dropped.
     #[must_use]
     pub fn ticket_of_log_start(&self, offset: i64) -> Option<Ticket> {
-        let shared = self.shared().expect("a ticket is for a storage");
+        let shared = self.shared().expect("storage outlives its logs");
         let is_owed = self.inner.durable_log_start.get() < offset;
         shared.wal.ticket_of_marks().filter(|_| is_owed)
     }
@@ -272,12 +276,12 @@ impl Log {
         self.inner.observe();
     }
 
-    /// This log as the WAL knows it.
+    /// Returns the callbacks through which the WAL reports progress to this log.
     pub(crate) fn tenant(&self) -> Rc<dyn Tenant> {
         self.inner.clone()
     }
 
-    /// Bytes of all records between the start of the first segment and the appended end.
+    /// Returns the total size of all segments in bytes, including unflushed data.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.inner
@@ -289,33 +293,33 @@ impl Log {
             .sum()
     }
 
-    /// The current leader epoch; -1 before any.
+    /// Returns the current leader epoch, or -1 if there is none yet.
     #[must_use]
     pub fn leader_epoch(&self) -> i32 {
         self.inner.leader_epoch.get()
     }
 
-    /// The epoch of the record at the offset.
+    /// Returns the leader epoch of the record at `offset`.
     #[must_use]
     pub fn epoch_at(&self, offset: i64) -> Option<i32> {
         self.inner.state.borrow().epochs.at(offset)
     }
 
-    /// What OffsetForLeaderEpoch answers: the largest epoch not above the one asked for, and its
-    /// end offset, `upto` for the latest. `None`: undefined.
+    /// Implements OffsetForLeaderEpoch: returns the largest epoch not above `epoch` and its end offset, which is `upto`
+    /// for the latest epoch. Returns `None` if the result is undefined.
     #[must_use]
     pub fn epoch_end(&self, epoch: i32, upto: i64) -> Option<(i32, i64)> {
         let epochs = &self.inner.state.borrow().epochs;
-        // A copy knows of epochs of which it has no record.
+        // A follower can know of epochs for which it has no records.
         let is_known = (0..=self.leader_epoch()).contains(&epoch);
         let last = is_known.then(|| (epochs.latest().unwrap_or(epoch), upto));
         epochs.end_of(epoch, upto).or(last)
     }
 
-    /// Whether the log is in service.
+    /// Checks that the log is online.
     ///
     /// # Errors
-    /// The damage for which it was taken out.
+    /// Returns the corruption that took the log offline.
     pub fn health(&self) -> Result<(), Corrupt> {
         match self.inner.damage.borrow().as_deref() {
             None => Ok(()),
@@ -323,7 +327,7 @@ impl Log {
         }
     }
 
-    /// Says why the log cannot be changed now, if so.
+    /// Fails if the log is dropped, being truncated or offline.
     fn check_changeable(&self) -> Result<(), StorageError> {
         if self.is_dropped() {
             return Err(StorageError::Dropped);
@@ -334,10 +338,10 @@ impl Log {
         self.health().map_err(StorageError::OutOfService)
     }
 
-    /// Takes the log out of service, for good: the next checkpoint keeps why.
+    /// Takes the log offline permanently. The next checkpoint persists the reason.
     pub(crate) fn take_out_of_service(&self, damage: Corrupt) {
         tailwater_shards::count(tailwater_shards::Counter::CorruptPartitions);
-        tracing::error!(partition = %self.inner.tp, %damage, "log out of service");
+        tracing::error!(partition = %self.inner.tp, %damage, "log is corrupt; taking partition offline");
         *self.inner.damage.borrow_mut() = Some(Box::new(damage));
         self.mark_changed();
         self.observe();
@@ -361,7 +365,7 @@ impl Log {
             .set(self.inner.outstanding.get().saturating_sub(bytes));
     }
 
-    /// The next checkpoint has to say something new of this log.
+    /// Marks the log for inclusion in the next checkpoint.
     pub(crate) fn mark_changed(&self) {
         if !self.inner.changed.replace(true)
             && let Some(shared) = self.inner.shared.upgrade()
@@ -374,11 +378,12 @@ impl Log {
         self.inner.changed.set(false);
     }
 
-    /// Moves the log start offset up. It holds at once for reads; wait for the ticket to be
-    /// durable before answering for it. An offset at or below the log start changes nothing.
+    /// Advances the log start offset. Reads see the change immediately, but the caller must wait until the returned WAL
+    /// sequence number is durable before acknowledging it. An offset at or below the current log start offset has no
+    /// effect.
     ///
     /// # Errors
-    /// An offset above the appended end, a log that is dropped or out of service, no room.
+    /// Fails if `offset` is negative or above the log end offset, or if the log is dropped, offline or being truncated.
     pub fn advance_log_start(&self, offset: i64) -> Result<Ticket, StorageError> {
         let shared = self.shared()?;
         let log_start = self.inner.log_start.get();
@@ -409,7 +414,7 @@ impl Log {
         Ok(ticket)
     }
 
-    /// Asserts what must hold of a log at any time.
+    /// Asserts the log's invariants.
     pub fn check_invariants(&self) {
         let inner = &self.inner;
         assert!(inner.log_start.get() <= inner.appended.get());
@@ -420,7 +425,7 @@ impl Log {
         let bases: Vec<_> = state.segments.iter().map(|segment| segment.base).collect();
         assert!(
             bases.is_sorted(),
-            "segments are in the order of their base offsets"
+            "segments must be sorted by base offset"
         );
         let open = state
             .segments
@@ -428,7 +433,7 @@ impl Log {
             .rev()
             .skip(1)
             .find(|segment| !segment.closed);
-        assert!(open.is_none(), "only the last segment is appended to");
+        assert!(open.is_none(), "only the last segment may be open");
         for segment in &state.segments {
             assert!(segment.durable_len <= segment.len);
         }
@@ -439,7 +444,7 @@ impl Log {
 mod tests {
     use super::*;
 
-    /// Every partition pays for these: see `tailwater-perf parts memory` before raising the bound.
+    /// Every partition pays this memory cost. Run `tailwater-perf parts memory` before raising the limit.
     #[test]
     fn a_log_with_one_segment_and_one_run_takes_little_memory() {
         let bytes = size_of::<Inner>() + size_of::<Segment>() + size_of::<Run>();

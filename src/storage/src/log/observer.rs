@@ -1,4 +1,4 @@
-//! What a log tells the partition that serves it, and what it asks of it.
+//! The callbacks from a log to the partition that owns it.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -7,32 +7,32 @@ use bytes::Bytes;
 
 use super::{Inner, Log, RecoveredProducers};
 
-/// Follows the ends of a log, and knows its producers. No method may block.
+/// Receives a log's offset changes and supplies its producer state. No method may block.
 pub trait LogObserver {
-    /// The written end, the durable end or the log start has moved, or the log is out of service. The observer may
-    /// append and read.
+    /// Called when the written, durable or log start offset changes, or the log goes offline. The observer may append
+    /// and read.
     fn moved(&self);
 
-    /// The producer state as of the appended end, for a checkpoint.
+    /// Returns the serialized producer state as of the log end offset, for a checkpoint.
     fn producer_snapshot(&self) -> Bytes;
 
-    /// The last offset of each known producer's last batch, by producer id. Compaction keeps such a batch, without
-    /// records if need be. `None`: it keeps the batches of every producer.
+    /// Returns the last offset of each known producer's last batch, by producer ID. Compaction retains these batches,
+    /// emptied if necessary. With `None`, it retains the batches of all producers.
     fn last_batches(&self) -> Option<BTreeMap<i64, i64>>;
 
-    /// Below this offset no transaction is open. Compaction cleans nothing above.
+    /// Returns the offset below which no transaction is open. Compaction stops at this offset.
     fn stable_end(&self) -> i64;
 }
 
-/// Whether a log has its observer.
+/// A log's observer, or the state held until one is set.
 pub(super) enum Observation {
-    /// Until then the log keeps the producers that the start found.
+    /// No observer yet. Holds the producer state found by recovery.
     NotYet(Box<RecoveredProducers>),
     By(Rc<dyn LogObserver>),
 }
 
 impl Log {
-    /// The producer state that the start found. Replay it, then call [`Log::set_observer`].
+    /// Returns the producer state found by recovery. Replay it, then call [`Log::set_observer`].
     #[must_use]
     pub fn recovered_producers(&self) -> RecoveredProducers {
         match &*self.inner.observation.borrow() {
@@ -41,25 +41,25 @@ impl Log {
         }
     }
 
-    /// From now on the log tells and asks `observer`, and forgets the producers that the start found.
+    /// Sets the log's observer and discards the recovered producer state.
     pub fn set_observer(&self, observer: Rc<dyn LogObserver>) {
         self.inner.observation.replace(Observation::By(observer));
     }
 
-    /// A truncation has made the producers that the start found untrue.
+    /// Discards the recovered producer state, which a truncation has invalidated.
     pub(super) fn forget_recovered_producers(&self) {
         if let Observation::NotYet(found) = &mut *self.inner.observation.borrow_mut() {
             **found = RecoveredProducers::default();
         }
     }
 
-    /// Whether nobody has yet taken the producer state that the start found.
+    /// Returns whether there are recovered producer batches that the log's owner has not replayed yet.
     pub(crate) fn has_unread_producers(&self) -> bool {
         let observation = self.inner.observation.borrow();
         matches!(&*observation, Observation::NotYet(found) if !found.batches.is_empty())
     }
 
-    /// The producer state as of the appended end.
+    /// Returns the producer state as of the log end offset.
     pub(super) fn producers_now(&self) -> RecoveredProducers {
         match self.inner.observer() {
             Some(observer) => RecoveredProducers {
@@ -75,7 +75,7 @@ impl Log {
         self.inner.observer()?.last_batches()
     }
 
-    /// Compaction may clean below this offset.
+    /// Returns the offset below which compaction may run.
     pub(super) fn cleanable_end(&self) -> i64 {
         let durable = self.inner.durable.get();
         let observer = self.inner.observer();

@@ -1,7 +1,7 @@
-//! Reads: the tail from memory, its forgotten runs from the WAL, the rest from segments.
+//! The read path: recent extents come from memory, evicted extents from the WAL, and older data from segment files.
 //!
-//! What comes back are slices at batch boundaries, no byte copied but where a batch header lies
-//! across two chunks of a cold read, and there only the header.
+//! Reads return slices that together form whole batches. Nothing is copied, except a batch header that straddles two
+//! chunks of a cold read.
 
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
@@ -14,52 +14,53 @@ use crate::error::{Corrupt, ReadError};
 use crate::segment::cache::Key;
 use crate::segment::{Lease, SegmentName};
 
-/// How much a read may still take.
+/// Offset and size limits of a read.
 pub(super) struct Want {
-    /// Exclusive: no batch that reaches it is taken.
+    /// Exclusive upper bound. A batch that contains this offset or a higher one is not returned.
     pub(super) upto: i64,
     pub(super) max_bytes: usize,
     pub(super) at_least_one: bool,
 }
 
 impl Want {
-    /// Whether a batch or run may be taken, after what has been.
+    /// Returns whether a batch or extent of `len` bytes that ends at offset `end` may be added to `read`.
     pub(super) fn takes(&self, read: &Read, end: i64, len: usize) -> bool {
         let first = self.at_least_one && read.bytes == 0;
         end <= self.upto && (first || read.bytes + len <= self.max_bytes)
     }
 }
 
-/// Where the bytes of an offset are.
+/// Location of the data for an offset.
 pub(super) enum Source {
     Memory(Run, Bytes),
     Wal(Run),
     Segment(SegmentSource),
-    /// Cleaning has left nothing before this offset.
+    /// Compaction has removed all records up to this offset.
     Gap(i64),
     Nowhere,
 }
 
-/// A segment's durable part, as far as the tail does not have it.
+/// The durable part of a segment file that precedes the log's tail.
 #[derive(Debug, Clone)]
 pub(super) struct SegmentSource {
     pub(super) name: SegmentName,
-    /// As long as it is held, the file stays.
+    /// Prevents deletion of the file.
     pub(super) lease: Lease,
-    /// Where the next segment begins, if cleaning may have left nothing before it.
+    /// Base offset of the next segment, if compaction may have left a gap before it.
     pub(super) next: Option<i64>,
-    /// No byte from here on is read from the file.
+    /// Exclusive upper bound of the file positions to read.
     pub(super) limit: u64,
-    /// The whole segment's length, once it is complete.
+    /// Length of the segment, if it is complete.
     pub(super) complete_len: Option<u64>,
 }
 
 impl Log {
-    /// Reads whole batches from the one that holds `from` on, below `upto` and at most
-    /// `max_bytes`, or the first batch whatever its size with `at_least_one`.
+    /// Reads whole batches, starting with the one that contains `from` and ending below `upto`, up to `max_bytes`. With
+    /// `at_least_one`, the first batch is returned regardless of its size.
     ///
     /// # Errors
-    /// `from` outside the log, damage, a log that is dropped or truncated meanwhile, failed I/O.
+    /// Fails if `from` is out of range, the data is corrupt, the log is dropped or truncated during the read, or I/O
+    /// fails.
     pub fn read(
         &self,
         from: i64,
@@ -82,7 +83,8 @@ impl Log {
                 let before = at;
                 self.check_timeline(timeline)?;
                 if read.bytes == 0 {
-                    // It may have been deleted while the disk was asked: that is not an empty read.
+                    // The offset may have been deleted during the disk read. Report that as out of range, not as an
+                    // empty result.
                     self.check_range(from)?;
                 }
                 let step = match self.source(at) {
@@ -106,7 +108,7 @@ impl Log {
                     Ok(true) if at > before => {}
                     Ok(_) => break,
                     Err(error) => {
-                        // What was deleted meanwhile is out of range, not damaged.
+                        // Report concurrently deleted data as out of range, not as corrupt.
                         self.check_range(from)?;
                         if read.bytes > 0 {
                             break;
@@ -120,7 +122,7 @@ impl Log {
         })
     }
 
-    /// Like [`Self::read`], from memory alone; `None` if that takes the disk.
+    /// Reads like [`Self::read`], but only from memory. Returns `None` if a disk read is needed.
     #[must_use]
     pub fn try_read(
         &self,
@@ -159,7 +161,7 @@ impl Log {
                 return found(read, at);
             }
         }
-        // Nothing from memory: the disk has it. Something: that is an answer.
+        // Return a partial result if memory had any data. Otherwise the caller must read from disk.
         if read.bytes > 0 {
             found(read, at)
         } else {
@@ -194,7 +196,7 @@ impl Log {
         }
         let at = planted::twist(Planted::ReadStuckAtRoll, at, |at| at - 1);
         let after = state.segments.partition_point(|segment| segment.base <= at);
-        // Only then may a read go on where nothing is found: else it is missing.
+        // A read may skip missing offsets only in a compacted log. In any other log they indicate lost data.
         let next = state
             .segments
             .get(after)
@@ -222,7 +224,7 @@ impl Log {
         })
     }
 
-    /// Takes what is wanted of a run. `false`: enough was taken.
+    /// Adds batches from an extent to `read`, within the limits in `want`. Returns `false` if a limit was reached.
     fn take(
         &self,
         read: &mut Read,
@@ -244,7 +246,7 @@ impl Log {
         let mut more = true;
         for batch in batches(mem) {
             let Ok(batch) = batch else {
-                return Err(self.damaged_run(run, "a batch's header is damaged"));
+                return Err(self.damaged_run(run, "invalid record batch header"));
             };
             if batch.header.next_offset() <= *at {
                 continue;
@@ -274,7 +276,8 @@ impl Log {
         ReadError::Corrupt(damage)
     }
 
-    /// A run's bytes from its place in the WAL. `None`: it has moved meanwhile, look again.
+    /// Reads an extent from its WAL file. Returns `None` if the extent moved during the read, and the caller must look
+    /// it up again.
     pub(crate) async fn read_run(&self, run: &Run) -> Result<Option<Bytes>, ReadError> {
         let shared = self.shared().map_err(|_| ReadError::Dropped)?;
         let key = Key::Run(self.inner.tp, run.span.timeline, run.span.base);
@@ -289,8 +292,8 @@ impl Log {
             .file
             .read(IoClass::TailRead, run.place.position, len)
             .await;
-        // A file is used again only after its runs have got another place: so if the run is
-        // still there, what was read is the run.
+        // A WAL file is recycled only after all its extents have moved. If this extent's location is unchanged, the
+        // bytes just read are its data.
         let unmoved = {
             let state = self.inner.state.borrow();
             state.tail.at(run.span.base).is_some_and(|now| {
@@ -306,14 +309,14 @@ impl Log {
             what: error.to_string(),
         })?;
         if !run_is_sound(&bytes, run, self) {
-            return Err(self.damaged_run(run, "a run does not hold the batches it should"));
+            return Err(self.damaged_run(run, "WAL extent does not contain the expected record batches"));
         }
         Ok(Some(shared.cache.keep_bytes(key, bytes)))
     }
 }
 
-/// Whether the bytes are the run's batches, each with its checksum, and with the epoch of its
-/// offset, which the checksum leaves out.
+/// Returns whether `bytes` are the extent's batches, with valid CRCs and the expected leader epochs, which the CRC does
+/// not cover.
 fn run_is_sound(bytes: &Bytes, run: &Run, log: &Log) -> bool {
     let mut next = run.span.base;
     for batch in batches(bytes) {

@@ -1,4 +1,4 @@
-//! What a checkpoint says of one log: enough to start it again with the runs that the WAL has.
+//! A log's entry in a checkpoint. Together with the extents in the WAL, it is enough to restore the log.
 
 use tailwater_record::EndMarker;
 use tailwater_shards::planted::{self, Planted};
@@ -12,25 +12,25 @@ use crate::segment::{Segment, SegmentName};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SegmentRecord {
     pub(crate) base: i64,
-    /// The file's durable bytes: all of it if `closed` and complete.
+    /// Durable bytes in the segment file. Equals `len` for a complete segment.
     pub(crate) durable_len: u64,
-    /// For a closed segment its length; else what was appended, which the WAL's runs extend.
+    /// Bytes appended so far. For an open segment, extents in the WAL may extend this.
     pub(crate) len: u64,
     pub(crate) max_timestamp: i64,
     pub(crate) created_ms: i64,
-    /// When the last batch was appended, if no record has a time. `None` otherwise, and in checkpoints
-    /// of the first versions.
+    /// Time of the last append, stored only if no record has a timestamp. Always `None` in checkpoints from early
+    /// versions.
     pub(crate) modified_ms: Option<i64>,
     pub(crate) closed: bool,
-    /// How often it was cleaned.
+    /// Number of times the segment was compacted.
     pub(crate) version: u32,
     pub(crate) timeline: Timeline,
-    /// When it began, no transaction was open below this offset.
+    /// When the segment was created, no transaction was open below this offset.
     pub(crate) stable_end: i64,
 }
 
 impl SegmentRecord {
-    /// What every checkpoint says of a segment.
+    /// Decodes the segment fields that every checkpoint contains.
     fn decode(r: &mut Reader<'_>) -> Option<Self> {
         Some(Self {
             base: r.i64()?,
@@ -46,15 +46,15 @@ impl SegmentRecord {
         })
     }
 
-    /// A segment without any time, from a checkpoint that does not say when it was appended to, is taken
-    /// to be of this start: retention takes it late, and never too soon.
+    /// Uses `now_ms` as the append time of a segment that has neither record timestamps nor a stored append time.
+    /// Retention may then delete the segment late, but never early.
     pub(crate) fn date(&mut self, now_ms: i64) {
         if self.max_timestamp < 0 {
             self.modified_ms = self.modified_ms.or(Some(now_ms));
         }
     }
 
-    /// The segment that this tells of.
+    /// Builds the in-memory segment from this metadata.
     pub(super) fn segment(&self) -> Segment {
         let mut segment = Segment::new(self.base, self.timeline, self.created_ms);
         segment.stable_end = self.stable_end;
@@ -79,39 +79,39 @@ impl SegmentRecord {
     }
 }
 
-/// A log as of a checkpoint.
+/// The state of one log in a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct PartitionRecord {
     pub(crate) tp: TopicPartition,
-    /// The log was deleted; nothing else is said.
+    /// Whether the log was deleted. If so, the remaining fields are meaningless.
     pub(crate) dropped: bool,
     pub(crate) log_start: i64,
-    /// Everything below is in segments: replay begins with the run that holds it.
+    /// All data below this offset is in segment files. Replay starts with the extent that contains it.
     pub(crate) tail_offset: i64,
-    /// The appended end: all of it was durable before the checkpoint counted.
+    /// The log end offset. All data below it was durable before the checkpoint was written.
     pub(crate) end: i64,
     pub(crate) segments: Vec<SegmentRecord>,
     pub(crate) epochs: Vec<(i32, i64)>,
     pub(crate) producers: RecoveredProducers,
     pub(crate) aborted: Aborted,
     pub(crate) damage: Option<Corrupt>,
-    /// Compaction has seen every record below.
+    /// Compaction has processed all records below this offset.
     pub(crate) cleaned_upto: i64,
-    /// Compaction has taken something away: offsets may be missing anywhere.
+    /// Whether compaction has removed records, so that offsets may be missing anywhere.
     pub(crate) has_gaps: bool,
-    /// The last gap between batches that were appended as they came ends here.
+    /// End of the last offset gap created by a follower append.
     pub(crate) gaps_upto: i64,
     pub(crate) timeline: Timeline,
 }
 
-/// Bits of a record's first byte.
+/// Flag: the log was deleted. This and the following constants are bits of the entry's flags byte.
 const DROPPED: u8 = 1;
 const CLEANED: u8 = 2;
-/// Some segment has records without a time alone: each says when it was last appended to, -1 for not.
+/// Flag: some segment has no record timestamps, so each segment's last append time follows (-1 if not stored).
 const TIMELESS: u8 = 4;
-/// There are transactions: behind all else stand those that were aborted, and what batches are to theirs.
+/// Flag: the aborted transactions and each producer batch's role in its transaction follow.
 const TRANSACTIONS: u8 = 8;
-/// The log is or was a copy of another: last of all stand its timelines, gaps and stable ends.
+/// Flag: the log is or was a follower, so the entry ends with its timelines, gap offset and stable offsets.
 const COPIED: u8 = 16;
 
 impl PartitionRecord {
@@ -288,9 +288,9 @@ impl PartitionRecord {
         record.is_of_a_log().then_some(record)
     }
 
-    /// What damage has left of a log need not fit together: its end may lie before its start, or
-    /// before segments that follow the damage. It is only kept to say why the log is out of service,
-    /// and the whole checkpoint would be refused for it, so it is made to fit.
+    /// Makes a corrupt log's entry self-consistent. After corruption, the end offset may be below the start offset or
+    /// below later segments. The entry only preserves the reason why the log is offline, but an inconsistent entry
+    /// would make the whole checkpoint fail to decode.
     fn of_a_damaged_log(mut self) -> Self {
         self.log_start = self.log_start.max(0);
         self.tail_offset = self.tail_offset.max(0);
@@ -311,7 +311,8 @@ impl PartitionRecord {
         self
     }
 
-    /// Whether a log can have been like this: under a right checksum other bytes were never ours.
+    /// Returns whether the entry describes a possible log state. If not, the broker did not write it, even though its
+    /// checksum matches.
     fn is_of_a_log(&self) -> bool {
         let offsets = [0, self.log_start, self.end];
         let bases = self.segments.iter().map(|segment| segment.base);
@@ -377,7 +378,7 @@ fn decode_producers(r: &mut Reader<'_>) -> Option<RecoveredProducers> {
     Some(RecoveredProducers { snapshot, batches })
 }
 
-/// What a batch is to its transaction: a part, or its end.
+/// Codes for a batch's role in its transaction: data, abort marker or commit marker.
 const PART: u8 = 1;
 const ABORTS: u8 = 2;
 const COMMITS: u8 = 3;
@@ -436,8 +437,8 @@ fn decode_transactions(batches: &mut [BatchSummary], r: &mut Reader<'_>) -> Opti
 }
 
 impl Log {
-    /// What a checkpoint taken now says. Everything appended must be durable before it counts:
-    /// the producer state in it is that of the appended end.
+    /// Returns the log's current checkpoint entry. All appended data must be durable before the entry is written,
+    /// because its producer state is as of the log end offset.
     pub(crate) fn record(&self) -> PartitionRecord {
         let inner = &self.inner;
         let state = inner.state.borrow();
@@ -446,7 +447,7 @@ impl Log {
         if planted::is(Planted::CheckpointPassesTail) {
             outstanding = None;
         }
-        // Without a run outstanding, what is not durable yet has not got one either.
+        // With no unflushed extent, the tail starts at the durable offset: later data has no extent yet.
         let tail_offset = outstanding.unwrap_or_else(|| inner.durable.get());
         let segments = state.segments.iter().map(|segment| SegmentRecord {
             base: segment.base,

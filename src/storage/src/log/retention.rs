@@ -1,14 +1,14 @@
-//! What a log no longer keeps: the decision by age and size, and taking segments off its front.
+//! Time- and size-based retention, and removal of segments from the start of a log.
 //!
-//! Nothing is unlinked here. A log start is durable in the WAL first; then [`Log::trim`] takes
-//! whole segments below it off the list and names them for removal.
+//! This module deletes no files. The new log start offset first becomes durable in the WAL. [`Log::trim`] then removes
+//! the segments below it from the log and returns their names for deletion.
 
 use tailwater_shards::planted::{self, Planted};
 
 use super::Log;
 use crate::segment::SegmentName;
 
-/// How old a segment is: not at all while the clock is behind its newest record.
+/// Returns a segment's age in milliseconds, which is negative while its newest timestamp is in the future.
 fn age(now_ms: i64, newest_ms: i64) -> i64 {
     let age = now_ms.saturating_sub(newest_ms);
     if planted::is(Planted::RetentionByClockJump) {
@@ -18,8 +18,9 @@ fn age(now_ms: i64, newest_ms: i64) -> i64 {
 }
 
 impl Log {
-    /// Where `retention.ms` and `retention.bytes` put the log start; at the old place if nothing
-    /// has expired, or if `cleanup.policy` has no `delete`. Whole segments only; if even the active one has expired, at the durable end.
+    /// Returns the log start offset that `retention.ms` and `retention.bytes` call for. It is unchanged if nothing has
+    /// expired or `cleanup.policy` lacks `delete`. Only whole segments expire; if the active one has too, the result is
+    /// the durable offset.
     pub(crate) fn retained_from(&self, now_ms: i64) -> i64 {
         let config = self.inner.config.borrow();
         let state = self.inner.state.borrow();
@@ -49,8 +50,8 @@ impl Log {
         from
     }
 
-    /// The newest time in the first segment, if `retention.ms` waits for nothing else than that this time
-    /// comes. Told once for each segment.
+    /// Returns the first segment's newest timestamp if it is in the future and is all that keeps `retention.ms` from
+    /// deleting the segment. Reports each segment only once.
     pub(crate) fn kept_by_future(&self, now_ms: i64) -> Option<i64> {
         let config = self.inner.config.borrow();
         let state = self.inner.state.borrow();
@@ -64,8 +65,8 @@ impl Log {
         is_new.then_some(newest_ms)
     }
 
-    /// Takes the segments that lie wholly below the log start off the list, once nothing of them
-    /// is on its way to the disk. Returns their names: their files may go.
+    /// Removes the segments that are entirely below the durable log start offset and have no writes in flight. Returns
+    /// their names so that the caller can delete the files.
     pub(crate) fn trim(&self) -> Vec<SegmentName> {
         let log_start = self.inner.durable_log_start.get();
         let log_start = planted::twist(Planted::TrimmedBeforeLogStartDurable, log_start, |_| {

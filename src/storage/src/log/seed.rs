@@ -1,4 +1,4 @@
-//! A log as recovery has found it: plain data, which may be sent to the log's shard.
+//! The recovered state of a log, as plain data that can be sent to the owning shard.
 
 use std::rc::Rc;
 
@@ -9,18 +9,18 @@ use crate::wal::file::WalFile;
 use crate::wal::gather::Span;
 use crate::wal::tenant::WalPosition;
 
-/// A run in a WAL file of the past.
+/// An extent in a WAL file of a previous generation.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SeedRun {
     pub(crate) span: Span,
     pub(crate) len: u32,
-    /// Which of the files of the past, and where in it.
+    /// Index into the list of previous generations' WAL files. `position` is the byte position in that file.
     pub(crate) file: usize,
     pub(crate) position: u64,
 }
 
 impl SeedRun {
-    /// The run with its place in the files of the past.
+    /// Resolves the file index against `old`, the WAL files of previous generations.
     pub(super) fn among(self, old: &[Rc<WalFile>]) -> Run {
         Run {
             span: self.span,
@@ -36,7 +36,7 @@ impl SeedRun {
     }
 }
 
-/// A log as it was.
+/// The state of a log after recovery.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SeedLog {
     pub(crate) log_start: i64,
@@ -47,12 +47,12 @@ pub(crate) struct SeedLog {
     pub(crate) producers: RecoveredProducers,
     pub(crate) aborted: Aborted,
     pub(crate) damage: Option<Corrupt>,
-    /// Compaction has seen every record below.
+    /// Compaction has processed all records below this offset.
     pub(crate) cleaned_upto: i64,
-    /// Compaction has taken something away.
+    /// Whether compaction has removed records.
     pub(crate) has_gaps: bool,
     pub(crate) gaps_upto: i64,
     pub(crate) timeline: Timeline,
-    /// Damage to copies of what the log has elsewhere.
+    /// Corruption in redundant copies of the log's data, which caused no loss.
     pub(crate) noticed: Vec<Corrupt>,
 }

@@ -1,8 +1,7 @@
-//! The end of a log: its runs that no segment holds wholly, and before them those that a segment
-//! holds but memory still has for consumers who keep up.
+//! The tail of a log: its unflushed extents, preceded by flushed extents that are still cached in memory for caught-up
+//! consumers. This module does no I/O.
 //!
-//! Plain state, no I/O. Invariants: runs follow each other without a gap; those in segments come
-//! first, and each of them has its memory.
+//! Invariants: extents are contiguous; flushed extents come first; every flushed extent is in memory.
 
 use bytes::Bytes;
 use tailwater_shards::planted::{self, Planted};
@@ -19,12 +18,12 @@ pub(crate) struct Tail {
 impl Tail {
     pub(crate) fn push(&mut self, run: Run) {
         if let Some(last) = self.runs.back() {
-            assert_eq!(last.span.end, run.span.base, "runs follow each other");
+            assert_eq!(last.span.end, run.span.base, "extents must be contiguous");
         }
         self.runs.push_back(run);
     }
 
-    /// The offset of the first run that memory or the WAL has.
+    /// Returns the base offset of the first extent.
     pub(crate) fn first_offset(&self) -> Option<i64> {
         self.runs.front().map(|run| run.span.base)
     }
@@ -33,7 +32,7 @@ impl Tail {
         self.runs.front()
     }
 
-    /// The run that holds the offset.
+    /// Returns the extent that contains `offset`.
     pub(crate) fn at(&self, offset: i64) -> Option<&Run> {
         let index = self.index_of(offset)?;
         self.runs.get(index)
@@ -47,19 +46,19 @@ impl Tail {
             .map(|_| index)
     }
 
-    /// The runs from the one that holds `offset` on.
+    /// Iterates over the extents, starting with the one that contains `offset`.
     pub(crate) fn from(&self, offset: i64) -> impl Iterator<Item = &Run> {
         let begin = self.index_of(offset).unwrap_or(self.runs.len());
         self.runs.range(begin..self.runs.len())
     }
 
-    /// The runs that no segment holds wholly.
+    /// Iterates over the extents that are not completely flushed to a segment.
     pub(crate) fn outstanding(&self) -> impl DoubleEndedIterator<Item = &Run> {
         let begin = self.runs.partition_point(|run| run.in_segment);
         self.runs.range(begin..self.runs.len())
     }
 
-    /// The outstanding run that holds this byte of the segment.
+    /// Returns the unflushed extent that contains this byte position of the segment.
     pub(crate) fn outstanding_at(&self, segment: i64, position: u64) -> Option<&Run> {
         let is_before = |run: &Run| {
             run.in_segment || (run.span.segment, run.end_position()) <= (segment, position)
@@ -69,8 +68,8 @@ impl Tail {
         holds.then_some(run)
     }
 
-    /// The segment holds its first `upto` bytes durably. Returns the bytes that left the WAL's
-    /// care.
+    /// Records that the first `upto` bytes of the segment file are durable. Returns the number of bytes that no longer
+    /// depend on the WAL.
     pub(crate) fn now_in_segment(&mut self, segment: i64, upto: u64) -> u64 {
         let mut bytes = 0;
         let begin = self.runs.partition_point(|run| run.in_segment);
@@ -89,7 +88,7 @@ impl Tail {
         bytes
     }
 
-    /// A reader may no longer have the memory of this commit.
+    /// Releases the memory of the extent at `base`, if it still belongs to the WAL batch at `lsn`.
     pub(crate) fn forget_memory(&mut self, base: i64, lsn: u64) {
         let Some(index) = self.index_of(base) else {
             return;
@@ -104,11 +103,11 @@ impl Tail {
         }
     }
 
-    /// Runs that the segment holds and memory does not are the segment's alone. `newly` is the first that
-    /// has come to be in its segment: those before it have their memory, and there may be a million.
+    /// Drops flushed extents that are not in memory. Scans only from `newly`, the first newly flushed extent, because
+    /// earlier ones are all in memory and there may be a million of them.
     fn drop_forgotten(&mut self, newly: usize) {
-        // Memory goes oldest first, but a run read from an old WAL has none to begin with: what
-        // lies before such a run must go too, or a gap would open.
+        // Eviction is oldest first, but an extent recovered from an old WAL was never in memory. Drop all extents
+        // before such an extent too, to keep the tail contiguous.
         let in_segments = self.runs.partition_point(|run| run.in_segment);
         let hole = self
             .runs
@@ -119,7 +118,7 @@ impl Tail {
         }
     }
 
-    /// The runs of exactly this span have been logged again as one run at another place.
+    /// Replaces the extents that exactly cover `span` with their relocated copy, a single extent at `place`.
     pub(crate) fn carried(
         &mut self,
         span: &Span,
@@ -142,7 +141,7 @@ impl Tail {
         if !whole {
             return false;
         }
-        let len = u32::try_from(mem.len()).expect("a run fits its commit");
+        let len = u32::try_from(mem.len()).expect("an extent fits in its WAL batch");
         let in_segment = self.runs.range(begin..end).all(|run| run.in_segment);
         let run = Run {
             span: *span,
@@ -156,7 +155,8 @@ impl Tail {
         true
     }
 
-    /// Everything below the offset is deleted: whole runs of segments that are gone leave.
+    /// Drops the extents of deleted segments, those with base offsets below `segment_base`. Returns the unflushed bytes
+    /// dropped.
     pub(crate) fn drop_below(&mut self, segment_base: i64) -> u64 {
         let mut bytes = 0;
         while let Some(run) = self
@@ -177,13 +177,13 @@ impl Tail {
             assert!(run.span.base < run.span.end && run.len > 0);
             assert!(
                 !run.in_segment || run.mem.is_some(),
-                "a segment's run is here for its memory"
+                "a flushed extent in the tail must be in memory"
             );
             if let Some(before) = before {
-                assert_eq!(before.span.end, run.span.base, "runs follow each other");
+                assert_eq!(before.span.end, run.span.base, "extents must be contiguous");
                 assert!(
                     before.in_segment || !run.in_segment,
-                    "segments fill in order"
+                    "flushed extents must precede unflushed ones"
                 );
                 if before.span.segment == run.span.segment {
                     assert_eq!(before.end_position(), run.span.position);

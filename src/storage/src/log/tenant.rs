@@ -1,4 +1,4 @@
-//! What the WAL tells a log.
+//! A log's handling of progress notifications from the WAL.
 
 use std::cell::Cell;
 

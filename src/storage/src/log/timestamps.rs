@@ -1,5 +1,5 @@
-//! Offsets by time, as ListOffsets asks for them: segments by their largest timestamp, batches by
-//! the index and their headers, records inside one batch.
+//! Offset lookup by timestamp, for ListOffsets. Finds the segment by its largest timestamp, the batch by the index and
+//! batch headers, and then the record within the batch.
 
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
@@ -9,17 +9,18 @@ use tailwater_shards::{offload, yield_now};
 use super::{Log, TimestampHit};
 use crate::error::{Corrupt, ReadError};
 
-/// How much one step of a search reads.
+/// Bytes read in each step of a search.
 const STEP_BYTES: usize = 256 << 10;
 
-/// The most that a search decompresses of one batch on the shard, in bytes. A larger batch goes to a worker thread.
+/// Maximum bytes of one batch that a search decompresses on the shard. Larger batches are decompressed on a worker
+/// thread.
 const INLINE_DECOMPRESSED_BYTES_MAX: u64 = 2 << 20;
 
 impl Log {
-    /// The first record at or after `timestamp`, below `upto`.
+    /// Returns the first record below offset `upto` whose timestamp is at least `timestamp`.
     ///
     /// # Errors
-    /// Those of [`Log::read`].
+    /// Fails like [`Log::read`].
     pub fn offset_for_timestamp(
         &self,
         timestamp: i64,
@@ -41,10 +42,10 @@ impl Log {
         })
     }
 
-    /// The first record with the largest timestamp, below `upto`.
+    /// Returns the first record with the largest timestamp below offset `upto`.
     ///
     /// # Errors
-    /// Those of [`Log::read`].
+    /// Fails like [`Log::read`].
     pub fn max_timestamp(
         &self,
         upto: i64,
@@ -58,15 +59,16 @@ impl Log {
                     .map(|s| (s.max_timestamp, s.base))
                     .collect()
             };
-            // The newest first; among equals the earliest. A segment's bound holds for batches that
-            // may not be read yet: then what is found is less, and the others are looked at too.
+            // Visit segments by descending maximum timestamp, earliest segment first on ties. A segment's maximum may
+            // come from batches that are not readable yet; the actual result is then lower, and other segments are
+            // checked too.
             bounds.sort_unstable_by_key(|(time, base)| (std::cmp::Reverse(*time), *base));
             let mut best: Option<TimestampHit> = None;
             for (bound, base) in bounds {
                 if bound < 0 || best.is_some_and(|best| best.timestamp > bound) {
                     break;
                 }
-                // As old as what was found in a later segment, whose bound was not reached.
+                // The best hit already has this timestamp at a lower offset, so this segment cannot improve on it.
                 if best.is_some_and(|best| best.timestamp == bound && best.offset < base) {
                     continue;
                 }
@@ -85,7 +87,7 @@ impl Log {
         })
     }
 
-    /// Walks batches from `from` on until a record is old enough.
+    /// Scans batches starting at `from` for the first record whose timestamp is at least `timestamp`.
     async fn search(
         &self,
         from: i64,
@@ -117,7 +119,7 @@ impl Log {
         Ok(None)
     }
 
-    /// The first record with the largest timestamp at or after `from`, by looking at every batch.
+    /// Returns the first record with the largest timestamp at or after offset `from`, scanning every batch.
     async fn largest(&self, from: i64, upto: i64) -> Result<Option<TimestampHit>, ReadError> {
         let mut at = from;
         let mut best = -1;
@@ -128,7 +130,7 @@ impl Log {
             }
             for batch in batches(&bytes).flatten() {
                 at = batch.header.next_offset();
-                // Cleaning may have left a batch its timestamp and no record.
+                // A batch emptied by compaction still has a timestamp, but no record.
                 if batch.header.record_count > 0 {
                     best = best.max(batch.header.max_timestamp);
                 }
@@ -141,7 +143,7 @@ impl Log {
         }
     }
 
-    /// Some batches in one piece.
+    /// Reads the next few batches into one contiguous buffer.
     async fn step(&self, at: i64, upto: i64) -> Result<Bytes, ReadError> {
         let read = self.read(at, upto, STEP_BYTES, true).await?;
         Ok(match read.slices.as_slice() {
@@ -181,7 +183,7 @@ impl Log {
                 file: self.topic_partition().to_string().into(),
                 position: 0,
                 what: format!(
-                    "the batch at offset {} cannot be read: {error}",
+                    "cannot decode the record batch at offset {}: {error}",
                     header.base_offset
                 ),
             })),

@@ -1,7 +1,10 @@
-//! A log goes back: its end is cut off, or all of it is dropped. (docs/decisions/truncation.md)
+//! Log truncation: removes a suffix of a log, or all of it. See docs/decisions/truncation.md.
 //!
-//! Invariants: no file is changed in place; one checkpoint decides between the old log and the new one; nothing
-//! of a timeline is in the WAL before that checkpoint is durable, and no old file goes before.
+//! Invariants:
+//!
+//! - No file is modified in place.
+//! - A single checkpoint switches atomically from the old log to the new one.
+//! - Until that checkpoint is durable, the WAL has no entry of the new timeline and no old file is deleted.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -21,53 +24,55 @@ use crate::segment::writer::{remove_segment, write_behind};
 use crate::storage::Shared;
 use crate::wal::gather::{Item, Mark};
 
-/// How long a checkpoint that found no room waits for its next try.
+/// Delay before retrying a checkpoint that failed for lack of space.
 const CHECKPOINT_PAUSE: Duration = Duration::from_millis(20);
 
-/// How far a log goes back.
+/// The requested result of a truncation.
 #[derive(Clone, Copy)]
 enum Target {
-    /// Batches stay that lie wholly below this offset.
+    /// Keep the batches that are entirely below this offset.
     Below(i64),
-    /// Nothing stays, and the log begins at this offset.
+    /// Remove everything and restart the log at this offset.
     EmptyAt(i64),
 }
 
-/// What is left of a log.
+/// The part of a log that survives a truncation.
 enum Remains {
     Nothing {
         at: i64,
     },
     Prefix {
-        /// The segments that begin below stay as they are.
+        /// Segments with base offsets below this are kept unchanged.
         whole_below: i64,
-        /// What stays of the one that begins there, and the transactions that were aborted in that part.
+        /// The surviving prefix of the segment at `whole_below`, with its aborted transactions.
         cut: Option<(Segment, Vec<AbortedTransaction>)>,
         end: i64,
     },
 }
 
 impl Log {
-    /// Removes every batch that reaches `offset` or lies above it, and every epoch that began there. Returns the
-    /// new end, which is below `offset` if that lay inside a batch or a gap; the log start goes down with it if it
-    /// must. When this returns, the truncation survives a power cut.
+    /// Removes every batch that contains `offset` or a higher one, and every leader epoch that starts there or later.
+    /// The truncation is durable when this returns.
     ///
-    /// `on_cut` is called with the new end at the moment of the change, if there is one: from then on the
-    /// log's [observer](super::LogObserver) has to tell the producers as of that end. Await this to its
-    /// end unless the shard stops: until then the log takes no appends.
+    /// Returns the new log end offset, which is below `offset` if `offset` was inside a batch or a gap. The log start
+    /// offset is lowered if necessary.
+    ///
+    /// If the log changes, `on_cut` is called with the new end offset at that moment. From then on, the log's
+    /// [observer](super::LogObserver) must report the producer state as of that offset. Do not cancel the future except
+    /// at shutdown, because the log rejects appends until it completes.
     ///
     /// # Errors
-    /// No room on the disk, damage or failed I/O leave the log as it was. After
-    /// [`StorageError::ShuttingDown`] the next start finds the old log or the new one.
+    /// A full disk, corruption or an I/O error leaves the log unchanged. After [`StorageError::ShuttingDown`], recovery
+    /// finds either the old log or the new one.
     ///
     /// # Panics
-    /// If `offset` is negative, or nobody has taken the producers that the start found.
+    /// Panics if `offset` is negative or the recovered producer state has not been replayed.
     pub async fn truncate_to(
         &self,
         offset: i64,
         on_cut: impl FnOnce(i64),
     ) -> Result<i64, StorageError> {
-        assert!(offset >= 0, "offsets begin at 0");
+        assert!(offset >= 0, "offset must not be negative");
         self.check_changeable()?;
         let end = self.inner.appended.get();
         let last_began = self
@@ -88,25 +93,25 @@ impl Log {
         Box::pin(self.go_back(target, Box::new(on_cut))).await
     }
 
-    /// Drops all records and epochs, and begins anew at `offset`, below the old end or above it. Otherwise as
-    /// [`Log::truncate_to`].
+    /// Removes all records and epochs and restarts the log at `offset`, which may be below or above the old end offset.
+    /// Otherwise behaves like [`Log::truncate_to`].
     ///
     /// # Errors
-    /// As there.
+    /// Fails like [`Log::truncate_to`].
     ///
     /// # Panics
-    /// As there.
+    /// Panics in the same cases as [`Log::truncate_to`].
     pub async fn restart_at(
         &self,
         offset: i64,
         on_cut: impl FnOnce(i64),
     ) -> Result<i64, StorageError> {
-        assert!(offset >= 0, "offsets begin at 0");
+        assert!(offset >= 0, "offset must not be negative");
         self.check_changeable()?;
         Box::pin(self.go_back(Target::EmptyAt(offset), Box::new(on_cut))).await
     }
 
-    /// From where to read so as to meet the first batch of every transaction that is open at `offset`.
+    /// Returns an offset from which a scan sees the first batch of every transaction that is open at `offset`.
     #[must_use]
     pub fn replay_from(&self, offset: i64) -> i64 {
         let state = self.inner.state.borrow();
@@ -119,16 +124,17 @@ impl Log {
             .fold(self.log_start(), i64::max)
     }
 
-    /// Another one after each truncation.
+    /// Returns the current timeline, which changes with every truncation.
     #[must_use]
     pub fn timeline(&self) -> Timeline {
         self.inner.timeline.get()
     }
 
-    /// Whether what was read in that timeline is still of this log.
+    /// Checks that the log has not been truncated since `timeline` was obtained, so that data read since then is still
+    /// valid.
     ///
     /// # Errors
-    /// [`ReadError::Truncated`].
+    /// Returns [`ReadError::Truncated`] otherwise.
     pub fn check_timeline(&self, timeline: Timeline) -> Result<(), ReadError> {
         if planted::is(Planted::ReadCrossesTruncation) {
             return Ok(());
@@ -148,7 +154,7 @@ impl Log {
         target: Target,
         on_cut: Box<dyn FnOnce(i64) + '_>,
     ) -> Result<i64, StorageError> {
-        assert!(!self.has_unread_producers(), "its owner has opened it");
+        assert!(!self.has_unread_producers(), "recovered producer state must be replayed before truncation");
         let shared = self.shared()?;
         self.inner.truncating.set(true);
         let remains = match self.prepare(&shared, target).await {
@@ -182,7 +188,7 @@ impl Log {
         Ok(offset)
     }
 
-    /// Does all that can fail, and changes nothing that a reader sees.
+    /// Performs all fallible steps of a truncation, without any change that is visible to readers.
     async fn prepare(&self, shared: &Rc<Shared>, target: Target) -> Result<Remains, Halt> {
         shared.wal.durable(shared.wal.last_ticket()).await?;
         self.complete_segments(shared).await?;
@@ -213,7 +219,7 @@ impl Log {
         })
     }
 
-    /// Writes all to segments, so that no writer has anything left to do for this log.
+    /// Flushes all of the log's data to segments, so that no flush can run during the truncation.
     async fn complete_segments(&self, shared: &Rc<Shared>) -> Result<(), Halt> {
         let _alone = shared.no_writers().await;
         for name in self.trim() {
@@ -234,12 +240,12 @@ impl Log {
                 .segments
                 .iter()
                 .all(Segment::is_complete),
-            "all was durable"
+            "all segments must be flushed before truncation"
         );
         Ok(())
     }
 
-    /// The segment that has offsets on both sides of the cut.
+    /// Returns the segment that has offsets on both sides of the truncation point.
     fn segment_around(&self, offset: i64) -> Option<CleanSource> {
         let segments = &self.inner.state.borrow().segments;
         let after = segments.partition_point(|segment| segment.base < offset);
@@ -250,7 +256,7 @@ impl Log {
         (offset < end).then(|| source(segment, end))
     }
 
-    /// The one moment at which the log changes. Returns the files that it has no more.
+    /// Applies the truncation atomically in memory. Returns the obsolete segment files.
     fn swap(&self, remains: Remains) -> Vec<Doomed> {
         let inner = &self.inner;
         let mut state = inner.state.borrow_mut();
@@ -293,14 +299,14 @@ impl Log {
     }
 }
 
-/// Takes a checkpoint, waiting for room in the WAL or on the disk until the shard stops.
+/// Takes a checkpoint, retrying while the WAL or the disk is full, until the shard shuts down.
 async fn insist_on_checkpoint(shared: &Rc<Shared>) -> Result<(), StorageError> {
     loop {
         match Box::pin(checkpoint(shared, None, false)).await {
             Ok(true) => return Ok(()),
             Ok(false) | Err(StorageError::ShuttingDown) => {}
             Err(error) if error.is_no_space() => {}
-            Err(error) => fatal(&format!("a truncation cannot take its checkpoint: {error}")),
+            Err(error) => fatal(&format!("checkpoint after truncation failed: {error}")),
         }
         if !pause(shared, CHECKPOINT_PAUSE).await {
             return Err(StorageError::ShuttingDown);

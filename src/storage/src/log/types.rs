@@ -1,4 +1,4 @@
-//! What goes into a log and what comes out of it.
+//! Parameter and result types of log operations.
 
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -6,36 +6,36 @@ use tailwater_record::{BatchHeader, EndMarker};
 
 use crate::wal::Ticket;
 
-/// What an append asks of the disk.
+/// Durability requirement of an append.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Sync {
-    /// The commit that takes it is made durable at once.
+    /// The append's WAL batch is fsynced immediately.
     Durable,
-    /// `write.caching`: the bytes are written at once and made durable when `flush.ms` or
-    /// `flush.bytes` comes due, or with the next sync.
+    /// `write.caching`: the data is written immediately, and fsynced when `flush.ms` or `flush.bytes` is reached or
+    /// with the next fsync.
     Cached,
 }
 
-/// An append whose place in the log is decided.
+/// Result of an append: the assigned offsets and WAL sequence number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Appended {
     /// The offset of the batch's first record.
     pub base_offset: i64,
-    /// The offset of its last.
+    /// The offset of the batch's last record.
     pub last_offset: i64,
-    /// The commit to wait for, with [`crate::Storage::written`] or [`crate::Storage::durable`].
+    /// The WAL batch to wait for with [`crate::Storage::written`] or [`crate::Storage::durable`].
     pub ticket: Ticket,
 }
 
-/// What a read found: whole batches, in slices that concatenate to what is to be sent.
+/// Result of a read: slices that concatenate to whole record batches.
 #[derive(Debug, Clone, Default)]
 pub struct Read {
-    /// The bytes. A slice need not end where a batch does; the last one does.
+    /// The data. Only the last slice is guaranteed to end at a batch boundary.
     pub slices: SmallVec<[Bytes; 1]>,
-    /// Their sum.
+    /// Total length of the slices.
     pub bytes: usize,
-    /// Where the next read has to begin: after the last record, or after the gap that follows it.
-    /// Where the read began if it found nothing.
+    /// Offset at which the next read starts: after the last record, or after the gap that follows it. Equals the start
+    /// offset if nothing was read.
     pub next: i64,
 }
 
@@ -51,38 +51,38 @@ impl Read {
 pub struct TimestampHit {
     /// The record's offset.
     pub offset: i64,
-    /// Its timestamp, in Unix milliseconds.
+    /// The record's timestamp, in Unix milliseconds.
     pub timestamp: i64,
-    /// The leader epoch of its batch.
+    /// The leader epoch of the record's batch.
     pub leader_epoch: i32,
 }
 
-/// What producer state needs to know of a batch.
+/// The fields of a record batch that are needed to rebuild producer state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BatchSummary {
     /// The offset of the first record.
     pub base_offset: i64,
     /// The offset of the last record.
     pub last_offset: i64,
-    /// The producer's id; never negative here.
+    /// The producer ID, which is never negative.
     pub producer_id: i64,
     /// The producer's epoch.
     pub producer_epoch: i16,
-    /// The sequence of the first record.
+    /// The sequence number of the first record.
     pub base_sequence: i32,
-    /// The sequence of the last record.
+    /// The sequence number of the last record.
     pub last_sequence: i32,
     /// The largest timestamp.
     pub max_timestamp: i64,
-    /// It belongs to a transaction.
+    /// Whether the batch belongs to a transaction.
     pub is_transactional: bool,
-    /// It is the end of one.
+    /// The commit or abort marker, if the batch is one.
     pub marker: Option<EndMarker>,
 }
 
 impl BatchSummary {
-    /// Of a batch with its offsets in it; `None` if it says nothing of a producer. A batch that compaction has
-    /// emptied opens no transaction, and ends none.
+    /// Summarizes a batch whose offsets are assigned. Returns `None` if the batch does not affect producer state. A
+    /// batch emptied by compaction neither opens nor ends a transaction.
     #[must_use]
     pub fn of(header: &BatchHeader, batch: &[u8]) -> Option<Self> {
         let marker = EndMarker::of_batch(header, batch);
@@ -102,11 +102,11 @@ impl BatchSummary {
     }
 }
 
-/// The producer state that a start found: a snapshot, and the batches that came after it.
+/// Producer state found by recovery: a snapshot and the batches appended after it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RecoveredProducers {
-    /// What the broker's own function gave, and the offset up to which it holds.
+    /// The offset at which the snapshot was taken, and the bytes that the log's observer returned.
     pub snapshot: Option<(i64, Bytes)>,
-    /// Idempotent batches at and after that offset, by offset.
+    /// Batches with a producer ID at or after the snapshot's offset, in offset order.
     pub batches: Vec<BatchSummary>,
 }

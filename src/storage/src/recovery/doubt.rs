@@ -1,10 +1,9 @@
-//! Checkpoints that do not hold: torn when they were written, or rotten since.
+//! Classifies invalid checkpoints as torn writes or corruption.
 //!
-//! Every commit names the checkpoint that was durable when it was built, and a checkpoint that
-//! counted may have freed WAL files or the generations before its own. So a group that nothing
-//! speaks of was torn, and the WAL has what it would have said. One that something speaks of is
-//! damaged: it is named, and the start is refused if what it freed is gone, for then nobody can tell
-//! what else it said, not even which topics there are.
+//! Every WAL batch references the checkpoint that was durable when the batch was built, and a durable checkpoint may
+//! have freed WAL files or earlier generations. An invalid checkpoint that nothing references was torn, and the WAL
+//! still has its contents. An invalid checkpoint that is referenced is corrupt and is reported. If the files that it
+//! freed are gone, startup fails, because its other contents, including the set of topics, cannot be reconstructed.
 #![deny(clippy::indexing_slicing)]
 
 use std::cmp::Reverse;
@@ -22,7 +21,7 @@ use crate::ids::Generation;
 
 type Key = (Generation, u16);
 
-/// Tells torn from rotten, once all WALs have been walked.
+/// Classifies each invalid checkpoint as torn or corrupt. Called after all WALs have been scanned.
 pub(super) fn judge(
     data_dir: &Path,
     wals: &[OldWal],
@@ -40,8 +39,8 @@ pub(super) fn judge(
         |key: &Key| (checkpoints.doubtful.iter()).any(|d| (d.generation, d.shard) == *key);
     let is_there = |key: &Key| is_doubtful(key) || checkpoints.read.contains_key(key);
     let mut keys: Vec<Key> = keys.into_iter().collect();
-    // What is there and is known to have rotted before what may only be torn, and the newest first: it
-    // may be what retired the older ones.
+    // Handle existing, known-corrupt checkpoints before possibly torn ones, and the newest first, because it may have
+    // retired the older ones.
     keys.sort_by_key(|key| Reverse((is_rotten(key) && is_there(key), *key)));
     let mut newest: Option<(Generation, PathBuf, u64)> = None;
     for key in keys
@@ -54,7 +53,7 @@ pub(super) fn judge(
         }
         let (file, position) = place(data_dir, checkpoints, key, testified(&key));
         let is_needed = has_freed(wals, checkpoints, key) || is_past_gone(wals, checkpoints, key);
-        let what = "a checkpoint that had been durable is damaged";
+        let what = "a previously durable checkpoint is corrupt";
         match Verdict::of_checkpoint(is_rotten, is_needed) {
             Verdict::Torn => {}
             Verdict::Refused => {
@@ -68,14 +67,15 @@ pub(super) fn judge(
                 report.damage.push(Corrupt {
                     file,
                     position,
-                    what: format!("{what}, but nothing that it freed is gone"),
+                    what: format!("{what}, but all files needed to recover without it still exist"),
                 });
             }
         }
     }
-    // A run of the past may have gone to its segment, which the damaged group said.
+    // Blame missing records on the corrupt checkpoint: it may have recorded that an old extent was flushed to its
+    // segment.
     replay.missing_in = newest.map(|(_, file, position)| (file, position));
-    // Nothing of the past is retired before each shard has a checkpoint of its own.
+    // Previous generations are retired only after every shard has written a checkpoint, so each shard must have one.
     let retired = checkpoints.retired_below;
     let lacks = |wal: &&OldWal| {
         let key = (wal.generation, wal.shard);
@@ -83,13 +83,13 @@ pub(super) fn judge(
     };
     if let Some(wal) = wals.iter().find(lacks).filter(|_| retired.0 > 0) {
         let (file, position) = place(data_dir, checkpoints, (retired, wal.shard), 0);
-        let what = "a checkpoint that had been durable is damaged or missing";
+        let what = "a previously durable checkpoint is corrupt or missing";
         return Err(StorageError::corrupt(file, position, what));
     }
     Ok(())
 }
 
-/// The files of checkpoints that do not hold, torn or rotten, and where in them.
+/// Returns the file and position of every invalid checkpoint, whether torn or corrupt.
 pub(super) fn suspects(data_dir: &Path, checkpoints: &Checkpoints) -> Vec<(PathBuf, u64)> {
     let doubtful = checkpoints.doubtful.iter();
     let doubtful = doubtful.map(|d| (d.path.clone(), d.position));
@@ -101,7 +101,7 @@ pub(super) fn suspects(data_dir: &Path, checkpoints: &Checkpoints) -> Vec<(PathB
     all.into_iter().collect()
 }
 
-/// Where the checkpoint of this number is, or ought to be.
+/// Returns the file and position where the checkpoint with this number is or should be.
 fn place(data_dir: &Path, checkpoints: &Checkpoints, key: Key, number: u64) -> (PathBuf, u64) {
     let counter = (number >> 32).max(1);
     let expected = directory(data_dir).join(file_name(key.0, key.1, slot(counter)));
@@ -123,15 +123,15 @@ fn from_lsn(checkpoints: &Checkpoints, key: Key) -> u64 {
         .map_or(0, |known| known.from_lsn)
 }
 
-/// Whether a WAL file is gone that the checkpoint which was read still needs. Files are made and
-/// used again in the order of their LSNs, so a hole is a file that a later checkpoint has freed.
+/// Returns whether a WAL file is missing that the last valid checkpoint still needs. Files are created and recycled in
+/// LSN order, so a hole is a file that a later checkpoint freed.
 fn has_freed(wals: &[OldWal], checkpoints: &Checkpoints, key: Key) -> bool {
     let last = places(wals, key).last().map(|(start_lsn, _)| start_lsn);
     last.is_some_and(|last| lacks(places(wals, key), from_lsn(checkpoints, key), last))
 }
 
-/// Whether a WAL of an earlier generation is gone that the checkpoints which were read still need, or
-/// some of its files: a process may have ended while it removed them.
+/// Returns whether the valid checkpoints still need an earlier generation's WAL that is missing, entirely or in part.
+/// The process may have crashed while deleting its files.
 fn is_past_gone(wals: &[OldWal], checkpoints: &Checkpoints, key: Key) -> bool {
     checkpoints.seals.iter().any(|(sealed, end)| {
         sealed.0 < key.0
@@ -140,7 +140,7 @@ fn is_past_gone(wals: &[OldWal], checkpoints: &Checkpoints, key: Key) -> bool {
     })
 }
 
-/// From where to where the files of a WAL reach, in their order.
+/// Iterates over the LSN ranges of a WAL's files, in order.
 fn places(wals: &[OldWal], key: Key) -> impl Iterator<Item = (u64, u64)> {
     let own = wals
         .iter()
@@ -152,7 +152,7 @@ fn places(wals: &[OldWal], key: Key) -> impl Iterator<Item = (u64, u64)> {
     })
 }
 
-/// Whether these places leave anything out between two LSNs.
+/// Returns whether the LSN ranges leave a gap in `from..upto`.
 fn lacks(places: impl Iterator<Item = (u64, u64)>, from: u64, upto: u64) -> bool {
     let mut at = from;
     for (start_lsn, end_lsn) in places {
@@ -180,9 +180,9 @@ mod tests {
         };
         assert!(!lacks(files.into_iter(), 0, 25));
         assert!((0..3).all(|gone| lacks(without(gone), 0, 25)));
-        assert!(!lacks(without(0), 10, 25), "what was freed is not needed");
-        assert!(!lacks(without(2), 0, 20), "nor what lies behind the end");
-        assert!(!lacks(without(1), 0, 10), "though a file follows it");
+        assert!(!lacks(without(0), 10, 25), "a freed file is not needed");
+        assert!(!lacks(without(2), 0, 20), "a file past the end is not needed");
+        assert!(!lacks(without(1), 0, 10), "a gap past the end is ignored even if a file follows it");
         assert!(lacks(std::iter::empty(), 0, 1) && !lacks(std::iter::empty(), 1, 1));
     }
 }

@@ -1,5 +1,5 @@
-//! The first steps of a start: the directory is ours, nobody else is in it, and nobody will be while
-//! this process lives. Nothing is altered but for the lock file and what a new directory needs.
+//! First step of recovery: validates that the data directory belongs to this broker and locks it for the life of the
+//! process. Changes nothing except the lock file and what a new directory needs.
 #![deny(clippy::indexing_slicing)]
 
 use std::path::Path;
@@ -20,20 +20,20 @@ use crate::root::{self, LOCK_NAME, Root};
 
 const LOCK_RETRY: Duration = Duration::from_millis(50);
 
-/// Files that stay locked while the start goes on.
+/// The file locks held during recovery.
 pub(super) struct Held {
     pub(super) lock: File,
-    /// WALs and checkpoints of the past.
+    /// WAL and checkpoint files of previous generations.
     pub(super) past: Vec<File>,
 }
 
-/// Locks the data directory and reads its root file, or makes one.
+/// Locks the data directory and loads its root file, or prepares one for a new directory.
 pub(super) async fn enter(
     config: &StorageConfig,
     node_id: i32,
     report: &mut RecoveryReport,
 ) -> Result<(Root, Held), StorageError> {
-    // Looked at before anything is made, so that a wrong directory stays as it is.
+    // Validate before creating anything, so that a wrong directory is left untouched.
     check_root(
         config,
         node_id,
@@ -45,7 +45,7 @@ pub(super) async fn enter(
         lock,
         past: Vec::new(),
     };
-    // And again under the lock: another process may have been at work until just now.
+    // Validate again under the lock, because another process may have changed the directory in the meantime.
     let root = Root::load(&config.data_dir).await?;
     check_root(config, node_id, root.as_ref()).await?;
     report.new_directory = root.is_none();
@@ -56,7 +56,7 @@ pub(super) async fn enter(
     Ok((root, held))
 }
 
-/// Adds what something takes, in milliseconds.
+/// Awaits `waited_for` and adds the elapsed milliseconds to `sum_ms`.
 pub(super) async fn timed<T>(sum_ms: &mut u64, waited_for: impl Future<Output = T>) -> T {
     let begun = now();
     let outcome = waited_for.await;
@@ -75,13 +75,13 @@ async fn check_root(
     if root.node_id != node_id {
         return Err(StorageError::Foreign {
             path: root::path(&config.data_dir),
-            what: format!("it belongs to node {}, not {node_id}", root.node_id),
+            what: format!("the data directory belongs to node {}, not {node_id}; check --node-id", root.node_id),
         });
     }
     check_wal_dir(config, root).await
 }
 
-/// The root of a new data directory; its generation is raised before it is stored.
+/// Creates the metadata of a new data directory. Its generation is incremented before it is stored.
 async fn new_root(config: &StorageConfig, node_id: i32) -> Result<Root, StorageError> {
     let cluster_id = Uuid::from_bytes(tailwater_shards::random_uuid());
     let mut wal_dir_id = Uuid::nil();
@@ -90,9 +90,9 @@ async fn new_root(config: &StorageConfig, node_id: i32) -> Result<Root, StorageE
         let entries = dir::list(wal_dir)
             .await
             .map_err(StorageError::io("cannot list", wal_dir))?;
-        // A first start that was interrupted leaves an identity and no WAL.
+        // An interrupted first startup leaves an identity file but no WAL file, which is acceptable.
         if entries.iter().any(|entry| entry.name.ends_with(".wal")) {
-            let what = "the WAL directory belongs to another data directory".to_owned();
+            let what = "the WAL directory belongs to another data directory; check --wal-dir".to_owned();
             return Err(StorageError::Foreign {
                 path: wal_dir.clone(),
                 what,
@@ -112,7 +112,7 @@ async fn new_root(config: &StorageConfig, node_id: i32) -> Result<Root, StorageE
     })
 }
 
-/// Takes the lock file's lock, for as long as the process lives.
+/// Acquires the data directory's lock file, which stays locked for the life of the process.
 async fn lock_directory(config: &StorageConfig) -> Result<File, StorageError> {
     let data_dir = &config.data_dir;
     create_durably(data_dir).await?;
@@ -123,7 +123,7 @@ async fn lock_directory(config: &StorageConfig) -> Result<File, StorageError> {
     if file
         .size()
         .await
-        .map_err(StorageError::io("cannot measure", &path))?
+        .map_err(StorageError::io("cannot get the size of", &path))?
         < BLOCK
     {
         let block = DmaBuf::zeroed(tailwater_shards::BLOCK_BYTES).freeze();
@@ -133,13 +133,13 @@ async fn lock_directory(config: &StorageConfig) -> Result<File, StorageError> {
     Ok(file)
 }
 
-/// Makes a directory and those above it that are missing, with their names durable.
+/// Creates a directory and any missing parents, and makes their directory entries durable.
 pub(super) async fn create_durably(path: &Path) -> Result<(), StorageError> {
     dir::create_all(path)
         .await
         .map_err(StorageError::io("cannot create", path))?;
-    // A start that was interrupted may have made a directory and not its name durable, so those
-    // above are synced whoever made them; far above they may not be ours to sync.
+    // An interrupted startup may have created a directory without syncing its entry, so sync all ancestors regardless
+    // of who created them. Errors on higher ancestors are ignored, because the broker may lack permission for them.
     for (index, made) in path.ancestors().enumerate() {
         let Some(parent) = made.parent() else { break };
         let parent = if parent.as_os_str().is_empty() {
@@ -156,7 +156,7 @@ pub(super) async fn create_durably(path: &Path) -> Result<(), StorageError> {
     Ok(())
 }
 
-/// A killed process keeps its locks until its last writes have landed, so a while is waited.
+/// Locks a file, retrying for `wait_ms`, because a killed process keeps its locks until its in-flight writes complete.
 pub(super) async fn lock(file: &File, path: &Path, wait_ms: u64) -> Result<(), StorageError> {
     let until = now() + Duration::from_millis(wait_ms);
     loop {
@@ -173,15 +173,15 @@ pub(super) async fn lock(file: &File, path: &Path, wait_ms: u64) -> Result<(), S
     }
 }
 
-/// Locks and syncs the checkpoints of the past: what a killed process had still on its way to them
-/// has landed then, and what is read from them next is durable.
+/// Locks and fsyncs the existing checkpoint files, so that a killed process's in-flight writes have completed and
+/// everything read from the files is durable.
 pub(super) async fn lock_checkpoints(
     config: &StorageConfig,
     held: &mut Held,
 ) -> Result<(), StorageError> {
     let all = reader::list(&config.data_dir).await?;
     if !all.is_empty() {
-        // Their names too: files are removed on the word of the last one.
+        // Sync the directory entries too, because files are deleted on the strength of the last checkpoint.
         let names = directory(&config.data_dir);
         dir::sync(&names)
             .await
@@ -200,7 +200,7 @@ pub(super) async fn lock_checkpoints(
     Ok(())
 }
 
-/// Checks that the WAL directory is the one that the root file knows.
+/// Checks that the WAL directory is the one recorded in the root file.
 pub(super) async fn check_wal_dir(config: &StorageConfig, root: &Root) -> Result<(), StorageError> {
     let wal_dir = config.wal_path();
     let foreign = |what: &str| {
@@ -210,23 +210,22 @@ pub(super) async fn check_wal_dir(config: &StorageConfig, root: &Root) -> Result
         })
     };
     let exists = dir::exists(&wal_dir).await;
-    let exists = exists.map_err(StorageError::io("cannot look for", &wal_dir))?;
+    let exists = exists.map_err(StorageError::io("cannot check the existence of", &wal_dir))?;
     match (&config.wal_dir, root.wal_dir_id.is_nil()) {
-        (None, false) => foreign("the WAL of this data directory is in a directory of its own"),
-        (Some(_), true) => foreign("the WAL of this data directory is inside it"),
-        // It was made before the root file.
-        _ if !exists => foreign("the WAL directory is missing"),
+        (None, false) => foreign("this data directory uses a separate WAL directory; set --wal-dir to its path"),
+        (Some(_), true) => foreign("the WAL is stored inside the data directory; remove --wal-dir"),
+        // The WAL directory is created before the root file, so it must exist.
+        _ if !exists => foreign("the WAL directory is missing; check --wal-dir and that its disk is mounted"),
         (None, true) => Ok(()),
         (Some(_), false) => match root::load_wal_dir_id(&wal_dir).await? {
             Some(id) if id == root.wal_dir_id => Ok(()),
-            Some(_) => foreign("the WAL directory belongs to another data directory"),
-            None => foreign("this is not the WAL directory of this data directory"),
+            Some(_) => foreign("the WAL directory belongs to another data directory; check --wal-dir"),
+            None => foreign("this is not the WAL directory of this data directory; check --wal-dir"),
         },
     }
 }
 
-/// Makes the directories of the WAL and of the checkpoints, with their names durable; that of the data
-/// directory is already.
+/// Durably creates the WAL, checkpoint and staging directories. The data directory's own entry is already durable.
 pub(super) async fn make_directories(config: &StorageConfig) -> Result<(), StorageError> {
     let data_dir = config.data_dir.as_path();
     let staging = config.staging_dir.iter().map(|dir| data_dir.join(dir));
@@ -246,8 +245,8 @@ pub(super) async fn make_directories(config: &StorageConfig) -> Result<(), Stora
     synced.map_err(StorageError::io("cannot sync", data_dir))
 }
 
-/// The locks of the past's WALs are held until every shard has a locked WAL of its own; the lock
-/// file's as long as the process lives.
+/// Holds the locks on previous generations' files until every shard has locked its own WAL, and the directory lock
+/// until the process exits.
 pub(super) fn hold_locks(held: Held, handoff: Arc<Handoff>) {
     spawn("storage-locks", async move {
         handoff.all_started.triggered().await;

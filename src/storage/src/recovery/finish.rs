@@ -1,13 +1,14 @@
-//! Finishes the writes that a killed process had begun, from its staging rings.
+//! Replays the staging rings of a killed process into its WAL files.
 //!
-//! A commit there is the one that belongs at its LSN, so it is written to its place in its WAL file,
-//! where that does not have it already, and synced. After that the WAL is as if the writes had ended
-//! before the kill, and the start goes on as after any other. It may be broken off and done again:
-//! the rings stay until the next generation begins.
+//! Each staged WAL batch is written to the file position of its LSN, unless the file already has it, and then fsynced.
+//! The WAL then looks as if the writes had completed before the kill, and recovery continues normally. Replay is
+//! idempotent and may be interrupted, because the rings are kept until the next generation starts.
 //!
-//! Invariants: a block that is there, and so whatever had been acknowledged as durable, is not written
-//! again; a commit counts only behind the one that it names, so that a directory which is older than
-//! its ring (a copy that was put back) gets none of it.
+//! Invariants:
+//!
+//! - A block that is already on disk, including everything acknowledged as durable, is never rewritten.
+//! - A batch is replayed only if its predecessor is present. A data directory that is older than its ring, such as a
+//!   restored backup, therefore receives nothing.
 #![deny(clippy::indexing_slicing)]
 
 use std::path::Path;
@@ -21,13 +22,13 @@ use crate::root::Root;
 use crate::wal::reader::OldFile;
 use crate::wal::staging::{Staged, StagingPlace, commits_in};
 
-/// No ring is larger: what is, somebody else has put there.
+/// Maximum size of a staging ring. A larger file was not written by the broker.
 const RING_BYTES_MAX: u64 = 64 << 20;
 
-/// A block that belongs at a position of a WAL file.
+/// A WAL file position and the block that belongs there.
 type Block<'a> = (u64, &'a [u8]);
 
-/// Returns how many bytes of commits were not on the disk.
+/// Writes the staged WAL batches that are missing from the WAL files. Returns the number of bytes written.
 pub(super) async fn finish_writes(root: &Root, wals: &mut [OldWal]) -> Result<u64, StorageError> {
     let Some(place) = &root.staging else {
         return Ok(0);
@@ -51,13 +52,13 @@ async fn left_by(place: &StagingPlace, wal: &OldWal) -> Result<Vec<Staged>, Stor
     let path = place.path(wal.shard);
     match staging::read(&path, RING_BYTES_MAX).await {
         Ok(ring) => Ok(commits_in(&ring, wal.generation, wal.shard)),
-        // The machine has been started since, or the process had ended in peace.
+        // The machine has rebooted since, or the process shut down cleanly.
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
         Err(error) => Err(StorageError::io("cannot read", &path)(error)),
     }
 }
 
-/// Those whose commit before is in the WAL, or among them, or in a file that is free.
+/// Keeps the staged batches whose predecessor is in the WAL, among the kept batches, or in an already freed file.
 async fn followed(wal: &mut OldWal, staged: Vec<Staged>) -> Vec<Staged> {
     let mut taken: Vec<Staged> = Vec::new();
     for commit in staged {
@@ -73,7 +74,8 @@ async fn followed(wal: &mut OldWal, staged: Vec<Staged>) -> Vec<Staged> {
     taken
 }
 
-/// Whether the commit is in the WAL, or has been: one that has rotted is not to take others along.
+/// Returns whether the batch is or was in the WAL. A corrupt batch is treated as present, so that its successors are
+/// not lost with it.
 async fn is_there(wal: &mut OldWal, lsn: u64, crc: u32) -> bool {
     let Some(file) = wal.files.iter_mut().find(|file| file.covers(lsn)) else {
         return true;
@@ -84,8 +86,8 @@ async fn is_there(wal: &mut OldWal, lsn: u64, crc: u32) -> bool {
     }
 }
 
-/// Brings what is missing to the file. A commit that no file has a place for any more had been
-/// durable elsewhere before its file went.
+/// Writes the staged blocks that `file` is missing. Batches that no file covers are skipped: their data was durable
+/// elsewhere before their file was freed.
 async fn finish_file(
     file: &mut OldFile,
     staged: &[Staged],
@@ -116,7 +118,7 @@ async fn finish_file(
         write(file, together).await.inspect_err(|_| {
             tracing::error!(
                 ring = %ring.display(),
-                "records that acks=1 acknowledged last are only in this file; a start without it goes on without them"
+                "failed to replay the staging ring, which holds the only copy of the latest acks=1 records; deleting it lets the broker start but loses them"
             );
         })?;
     }
@@ -125,7 +127,7 @@ async fn finish_file(
     Ok((missing.len() * BLOCK_BYTES) as u64)
 }
 
-/// Writes blocks that follow each other.
+/// Writes consecutive blocks.
 async fn write(file: &mut OldFile, blocks: &[Block<'_>]) -> Result<(), StorageError> {
     let Some((position, _)) = blocks.first() else {
         return Ok(());

@@ -1,9 +1,9 @@
-//! How the runs that a WAL still has fit the segments that a log's record tells of.
+//! Reconciles the extents found in the WAL with the segment metadata from a log's checkpoint.
 
 use crate::log::{SeedLog, SeedRun, SegmentRecord};
 
-/// Whether the last segment ends where the records do: a checkpoint that says otherwise was not
-/// ours, whatever its checksum.
+/// Returns whether the last segment's length matches the end of its data. If not, the broker did not write the
+/// checkpoint, even though its checksum matches.
 pub(super) fn length_fits(log: &SeedLog) -> bool {
     log.segments.last().is_none_or(|last| {
         let run = log.runs.last();
@@ -15,7 +15,7 @@ pub(super) fn length_fits(log: &SeedLog) -> bool {
     })
 }
 
-/// Whether the run lies where the log ends.
+/// Returns whether the extent's segment position continues the log.
 pub(super) fn fits_segments(log: &SeedLog, run: &SeedRun) -> bool {
     let Some(last) = log
         .segments
@@ -33,12 +33,12 @@ pub(super) fn fits_segments(log: &SeedLog, run: &SeedRun) -> bool {
         Some(before) if before.span.segment == run.span.segment => {
             before.span.position + u64::from(before.len) == run.span.position
         }
-        // The first run outstanding begins where the segment's durable part ends, or before.
+        // The first unflushed extent starts at or before the end of the segment's durable part.
         _ => run.span.position <= last.durable_len,
     }
 }
 
-/// Counts the run as a part of its segment, which may begin with it.
+/// Adds the extent to its segment's metadata, creating the segment if the extent is its first.
 pub(super) fn extend_segments(log: &mut SeedLog, run: &SeedRun, now_ms: i64) {
     let appended_ms = run.span.appended_or(now_ms);
     let end = run.span.position + u64::from(run.len);

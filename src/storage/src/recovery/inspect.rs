@@ -1,4 +1,4 @@
-//! What recovery would find, without locking, syncing or altering anything: for `verify`.
+//! Read-only recovery for `verify`: computes the recovered state without locking, syncing or modifying anything.
 #![deny(clippy::indexing_slicing)]
 
 use std::collections::BTreeMap;
@@ -16,30 +16,30 @@ use crate::ids::TopicPartition;
 use crate::root::{self, Root};
 use crate::wal::witness;
 
-/// What a start would find.
+/// The state that recovery would produce.
 pub(crate) struct Inspection {
     pub(crate) logs: Vec<(TopicPartition, SeedLog)>,
     pub(crate) wal_files: usize,
     pub(crate) commits: u64,
     pub(crate) checkpoints: usize,
-    /// The logs are those of topics that live.
+    /// Whether `logs` is restricted to existing topics.
     pub(crate) knows_topics: bool,
-    /// Damage that belongs to no one log.
+    /// Corruption that cannot be attributed to a single log.
     pub(crate) damage: Vec<Corrupt>,
 }
 
-/// Says which topics live, from the metadata, or why it cannot read them.
+/// Callback that decodes the cluster metadata and returns the existing topics, or an error message.
 pub(crate) type KnownTopics<'a> =
     Box<dyn FnOnce(&MetadataReplay) -> Result<BTreeMap<Uuid, TopicEra>, String> + 'a>;
 
-/// Reads root, checkpoints and WALs. If somebody knows the topics, the logs are those of the ones that
-/// live; metadata that cannot be read are damage, and then the logs of all are told.
+/// Reads the root file, checkpoints and WALs. With `known_topics`, returns only the logs of existing topics.
+/// Unreadable metadata is reported as corruption, and all logs are returned in that case.
 pub(crate) async fn inspect(
     config: &StorageConfig,
     known_topics: Option<KnownTopics<'_>>,
 ) -> Result<Inspection, StorageError> {
     let Some(root) = Root::load(&config.data_dir).await? else {
-        let what = "there is no root file: this is no data directory".to_owned();
+        let what = "not a Tailwater data directory: it has no root file".to_owned();
         return Err(StorageError::Foreign {
             path: root::path(&config.data_dir),
             what,
@@ -86,7 +86,7 @@ pub(crate) async fn inspect(
     })
 }
 
-/// The topics that live, if somebody knows them.
+/// Returns the existing topics, or `None` if they cannot be determined.
 fn topics_of(
     config: &StorageConfig,
     replay: &mut Replay,

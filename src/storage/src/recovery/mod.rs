@@ -1,9 +1,10 @@
-//! From what a start finds on the disk to what the shards start with.
+//! Crash recovery: builds each shard's initial state from the data directory.
 //!
-//! On shard 0, before any client: lock, sync every WAL, read checkpoints and WALs, put every log
-//! together, raise the generation durably, and seal the WALs of the past in the new generation's
-//! first commit. Until the generation is raised nothing is altered. No segment is read and no
-//! file of an idle partition opened. [`verdict`] has the table of what damage comes to.
+//! Recovery runs on shard 0 before any client is served. It locks the directory, fsyncs every WAL, reads the
+//! checkpoints and WALs, rebuilds each log, durably increments the generation, and seals the previous generations' WALs
+//! in the new generation's first WAL batch. Apart from staging ring replay, no data is modified before the generation
+//! is incremented. Recovery reads no segments and opens no files of idle partitions. See [`classification`] for how
+//! each kind of corruption is handled.
 #![deny(clippy::indexing_slicing)]
 
 mod doubt;
@@ -44,74 +45,73 @@ use crate::root::{LOCK_NAME, Root};
 use crate::wal::StreamStart;
 use crate::wal::staging::StagingPlace;
 
-/// The metadata that a start found: the last snapshot and the entries after it, in order.
+/// The recovered cluster metadata: the last snapshot and the entries after it, in order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MetadataReplay {
-    /// What the snapshot function gave last, if it ever did.
+    /// The latest metadata snapshot, if one was taken.
     pub snapshot: Option<Bytes>,
-    /// What was appended after it.
+    /// The entries appended after the snapshot.
     pub entries: Vec<Bytes>,
 }
 
-/// What recovery has to know of a live topic.
+/// The information that recovery needs about an existing topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TopicEra {
-    /// How many partitions it has; entries of others are dropped.
+    /// Number of partitions. WAL entries for other partition indexes are discarded.
     pub partitions: i32,
 }
 
-/// What a start found, for its one short block of output and for tests.
+/// Summary of a recovery, for the startup log and for tests.
 #[derive(Debug, Clone, Default)]
 pub struct RecoveryReport {
-    /// No root file was there: this is a new data directory.
+    /// Whether the data directory is new, that is, had no root file.
     pub new_directory: bool,
-    /// How long it took until the files of the process before were locked and synced: until its
-    /// last writes had landed.
+    /// Time spent locking and syncing the previous process's files, which includes waiting for its in-flight writes.
     pub waited_ms: u64,
     /// Partitions with a recovered log.
     pub partitions: usize,
-    /// Commits read from WAL files.
+    /// WAL batches read.
     pub commits: u64,
-    /// Bytes of commits that a killed process had in its staging rings, and not on the disk.
+    /// Bytes of WAL batches that were only in a killed process's staging rings and were written to the WAL.
     pub finished_bytes: u64,
-    /// Bytes of records that no segment held yet.
+    /// Bytes of records recovered from the WAL that were not yet flushed to a segment.
     pub replayed_bytes: u64,
-    /// WALs of past generations that ended in a torn commit.
+    /// Number of previous WALs that ended in a torn write.
     pub torn_tails: usize,
-    /// Damage to what had been acknowledged.
+    /// Corruption found in acknowledged data.
     pub damage: Vec<Corrupt>,
-    /// The partitions taken out of service for it.
+    /// Partitions taken offline because of corruption.
     pub out_of_service: Vec<TopicPartition>,
-    /// Damage whose partitions could not be told: a partition whose last records were there, and
-    /// nothing after them, may have lost them unnoticed.
+    /// Whether some corruption could not be attributed to partitions. A partition whose last records were in the
+    /// corrupt range may have lost them undetected.
     pub unknown_losses: bool,
-    /// Directories of topics that nobody knows, which are not removed: metadata that named them may
-    /// have been lost, now or at an earlier start.
+    /// Directories of unknown topics that are kept, because the metadata of those topics may have been lost in this or
+    /// an earlier recovery.
     pub kept_directories: Vec<PathBuf>,
 }
 
-/// What a start found.
+/// Result of recovery.
 pub struct Recovered {
-    /// This start's generation.
+    /// The new generation.
     pub generation: Generation,
     /// The data directory's cluster id.
     pub cluster_id: Uuid,
-    /// The metadata.
+    /// The recovered cluster metadata.
     pub metadata: MetadataReplay,
-    /// One for each shard, in order.
+    /// The recovered state of each shard, in shard order.
     pub seeds: Vec<ShardSeed>,
-    /// What there is to tell.
+    /// Summary of the recovery.
     pub report: RecoveryReport,
 }
 
-/// Phase one of a start, on shard 0, before anything is served.
+/// Recovers a data directory. This is the first phase of startup, and runs on shard 0 before any request is served.
 ///
-/// `known_topics` is called once, with the metadata, and names the topics that live. When it cannot
-/// read them the start is refused with its sentence: what is of no known topic is dropped for good.
+/// `known_topics` is called once with the recovered metadata and returns the existing topics. Data of all other topics
+/// is deleted permanently, so if the callback cannot decode the metadata, startup fails with its error message.
 ///
 /// # Errors
-/// Another process on the directory, a foreign, missing or damaged root, and failed I/O. Nothing
-/// is altered before locks and checks have passed.
+/// Fails if another process uses the directory, if the root file is missing, corrupt or another node's, or if I/O
+/// fails. Nothing is modified until the locks are held and the checks have passed.
 pub fn recover<'a>(
     config: &'a StorageConfig,
     node_id: i32,
@@ -121,7 +121,7 @@ pub fn recover<'a>(
     recover_boxed(config, node_id, shards, Box::new(known_topics))
 }
 
-/// As this is not generic, all of it is compiled once, with this crate.
+/// Non-generic wrapper, so that the recovery future is compiled only once, in this crate.
 fn recover_boxed<'a>(
     config: &'a StorageConfig,
     node_id: i32,
@@ -199,8 +199,8 @@ async fn recover_all(
     })
 }
 
-/// Of the directories that no topic has: those to be removed, and those that stay because damage may hide the
-/// creation of their topic.
+/// Returns the directories of unknown topics, split into those to delete and those to keep because corruption may hide
+/// their topic's creation.
 async fn judge_directories(
     config: &StorageConfig,
     topics: &BTreeMap<Uuid, TopicEra>,
@@ -216,7 +216,7 @@ async fn judge_directories(
     Ok((remove, doubted))
 }
 
-/// Makes this start's generation durable. Returns the number of shards of the one before.
+/// Durably increments the generation. Returns the previous generation's shard count.
 async fn begin_generation(
     config: &StorageConfig,
     root: &mut Root,
@@ -224,10 +224,10 @@ async fn begin_generation(
 ) -> Result<u16, StorageError> {
     root.generation = Generation(root.generation.0 + 1);
     let shards_before = std::mem::replace(&mut root.shards, shards);
-    // What was in them is on the disk, and nothing names them once the new root file is there.
+    // The old staging rings have been replayed into the WAL, and the new root file will not reference them.
     let lock = config.data_dir.join(LOCK_NAME);
     let owner = dir::identity(&lock).await;
-    let owner = owner.map_err(StorageError::io("cannot look at", &lock))?;
+    let owner = owner.map_err(StorageError::io("cannot stat", &lock))?;
     if let Some(staging) = root
         .staging
         .take_if(|staging| staging.owner == owner || staging.is_in(&config.data_dir))
@@ -236,13 +236,13 @@ async fn begin_generation(
     }
     let place = |dir: &PathBuf| StagingPlace::new(&config.data_dir.join(dir), owner);
     root.staging = config.staging_dir.as_ref().map(place);
-    // Before the root file, so that one is never there without them.
+    // Create the directories first, so that a root file never exists without them.
     enter::make_directories(config).await?;
     root.store(&config.data_dir).await?;
     Ok(shards_before)
 }
 
-/// A seed for each shard, with what is the same for all.
+/// Creates the state of each shard, with only the fields that all shards have in common.
 fn empty_seeds(
     root: &Root,
     files: &Arc<Vec<OldFileInfo>>,
@@ -274,14 +274,14 @@ fn give_to_owners<I>(logs: I, shards_before: u16, seeds: &mut [ShardSeed])
 where
     I: IntoIterator<Item = (TopicPartition, SeedLog)>,
 {
-    let mut shards = u16::try_from(seeds.len()).expect("one for each shard");
+    let mut shards = u16::try_from(seeds.len()).expect("shard count fits in u16");
     if planted::is(Planted::WrongOwnerAfterReshard) {
         shards = shards_before.clamp(1, shards);
     }
     for (tp, log) in logs {
         let seed = seeds
             .get_mut(usize::from(owner(tp, shards).0))
-            .expect("an owner is a shard");
+            .expect("owner is a valid shard index");
         seed.logs.push((tp, log));
     }
 }
@@ -291,8 +291,8 @@ fn lives(topics: &BTreeMap<Uuid, TopicEra>, tp: TopicPartition) -> bool {
     era.is_some_and(|era| (0..era.partitions).contains(&tp.partition))
 }
 
-/// [`Planted::DeletedTopicReplayed`]: all that a log has is in the WALs, and it goes to a topic that
-/// has nothing in them.
+/// Implements the mutant [`Planted::DeletedTopicReplayed`]: gives a deleted log that exists only in the WALs to a topic
+/// that has no WAL entries.
 fn give_to_successors(
     partitions: &mut BTreeMap<TopicPartition, Partition>,
     topics: &BTreeMap<Uuid, TopicEra>,
@@ -339,10 +339,11 @@ fn assemble(
     logs
 }
 
-/// A file of this name says that its directory is never removed by a start.
+/// Name of the marker file that stops recovery from ever deleting its directory.
 const KEPT_NAME: &str = "kept";
 
-/// Directories of topics that are no more: those to remove, and those that an earlier start kept.
+/// Returns the directories of unknown topics, split into those to delete and those that an earlier recovery marked as
+/// kept.
 async fn unknown_directories(
     config: &StorageConfig,
     topics: &BTreeMap<Uuid, TopicEra>,
@@ -360,7 +361,7 @@ async fn unknown_directories(
             let path = data_dir.join(&entry.name);
             let mark = path.join(KEPT_NAME);
             let is_kept = dir::exists(&mark).await;
-            match is_kept.map_err(StorageError::io("cannot look for", &mark))? {
+            match is_kept.map_err(StorageError::io("cannot check the existence of", &mark))? {
                 true => kept.push(path),
                 false => unknown.push(path),
             }
@@ -369,8 +370,8 @@ async fn unknown_directories(
     Ok((unknown, kept))
 }
 
-/// Marks directories, durably, so that no later start removes them, which would not know of the
-/// damage any more.
+/// Durably marks directories as kept. A later recovery would no longer see the corruption and would otherwise delete
+/// them.
 async fn keep_for_good(directories: &[PathBuf]) -> Result<(), StorageError> {
     for path in directories {
         let mark = path.join(KEPT_NAME);

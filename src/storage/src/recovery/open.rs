@@ -1,5 +1,4 @@
-//! The WAL files of the past: found, locked, synced, and each put in its place in its stream.
-//! Nothing is altered.
+//! Finds, locks and fsyncs the WAL files of previous generations and orders them by LSN. Modifies nothing.
 #![deny(clippy::indexing_slicing)]
 
 use std::path::PathBuf;
@@ -21,15 +20,15 @@ use crate::wal::file::{WalFileHeader, WalName};
 use crate::wal::format::{COMMIT_HEADER_BYTES, CommitHeader};
 use crate::wal::reader::OldFile;
 
-/// Finds, locks and syncs the WAL files of the past, and reads their headers only then. Without
-/// somebody to hold them, they are only read.
+/// Finds, locks and fsyncs the existing WAL files, and only then reads their headers. If `held` is `None`, the files
+/// are only read.
 pub(super) async fn open_wals(
     config: &StorageConfig,
     root: &Root,
     retired_below: Generation,
     held: Option<&mut Held>,
 ) -> Result<(Vec<OldWal>, Vec<Headless>), StorageError> {
-    // A read proves nothing durable: what is read after this sync is.
+    // Readable data is not necessarily durable, so fsync before reading.
     let syncs = held.is_some() && !planted::is(Planted::TailServedBeforeSync);
     let found = find_files(config, root, retired_below, held).await?;
     for (_, path, file) in found.iter().filter(|_| syncs) {
@@ -70,7 +69,7 @@ pub(super) async fn open_wals(
         }
     }
     if root.has_wal && wals.is_empty() {
-        let what = "it holds no WAL of this data directory, which has had one".to_owned();
+        let what = "found no WAL files, although this data directory has written some; check that the WAL's disk is mounted".to_owned();
         return Err(StorageError::Foreign {
             path: config.wal_path(),
             what,
@@ -82,8 +81,8 @@ pub(super) async fn open_wals(
     Ok((wals, headless))
 }
 
-/// Opens the WAL files of the generations that count, and locks them if there is somebody to hold
-/// them; by name, and so by generation and shard.
+/// Opens the WAL files of all unretired generations, and locks them if `held` is given. The result is sorted by name,
+/// and therefore by generation and shard.
 async fn find_files(
     config: &StorageConfig,
     root: &Root,
@@ -93,7 +92,7 @@ async fn find_files(
     let wal_dir = config.wal_path();
     let mut found = Vec::new();
     let exists = dir::exists(&wal_dir).await;
-    if !exists.map_err(StorageError::io("cannot look for", &wal_dir))? {
+    if !exists.map_err(StorageError::io("cannot check the existence of", &wal_dir))? {
         return Ok(found);
     }
     let entries = dir::list(&wal_dir).await;
@@ -122,11 +121,11 @@ async fn find_files(
     Ok(found)
 }
 
-/// A WAL file that was in use, and whose place in the stream cannot be read.
+/// A WAL file that was in use but whose header and first batch are both unreadable.
 pub(super) struct Headless {
     name: WalName,
     path: PathBuf,
-    /// As the first commit that can be read has it.
+    /// The file's end LSN, derived from its first readable batch.
     end_lsn: u64,
 }
 
@@ -136,9 +135,9 @@ enum Opened {
     Unused(PathBuf),
 }
 
-/// Refuses a start that would take the WAL's end for its middle: what lies in such a file may have
-/// been acknowledged, and nothing behind it may tell. Below a seal everything had been durable, so
-/// that what is missing there is named as any other damage.
+/// Fails startup if a needed, unsealed WAL has a headerless file. Recovery would otherwise stop early and drop
+/// acknowledged data, with possibly no later batch to reveal the loss. In a sealed WAL everything below the seal was
+/// durable, so missing data is reported as ordinary corruption.
 pub(super) fn refuse_headless(
     headless: &[Headless],
     checkpoints: &Checkpoints,
@@ -147,16 +146,15 @@ pub(super) fn refuse_headless(
         let key = (file.name.generation, file.name.shard);
         let known = checkpoints.known.get(&key).copied().unwrap_or_default();
         if checkpoints.seal_of(&key).is_none() && file.end_lsn > known.from_lsn {
-            let what = "neither its header nor its first commit can be read, and others follow";
+            let what = "the WAL file contains batches, but its header and first batch are unreadable";
             return Err(StorageError::corrupt(&file.path, 0, what));
         }
     }
     Ok(())
 }
 
-/// A WAL file with a valid header, or with a commit that tells what the header said. Without
-/// either it was being made when the process ended, or is damaged: then a hole in the stream will
-/// tell.
+/// Opens a WAL file, taking its LSN range from the header or else from its first batch. A file with neither was either
+/// being created at the crash or is corrupt, in which case the scan finds a hole in the LSN sequence.
 async fn open_old(
     cluster_id: Uuid,
     name: WalName,
@@ -175,7 +173,7 @@ async fn open_old(
         }
     };
     if header.cluster_id != cluster_id || header.generation != name.generation {
-        let what = "it belongs to another data directory or generation".to_owned();
+        let what = "WAL file belongs to another data directory or generation".to_owned();
         return Err(StorageError::Foreign { path, what });
     }
     let own = WalFileHeader::decode(&header.body);
@@ -187,13 +185,13 @@ async fn open_old(
         return Ok(Opened::Unused(path));
     };
     let size = file.size().await;
-    let size = size.map_err(StorageError::io("cannot measure", &path))?;
+    let size = size.map_err(StorageError::io("cannot get the size of", &path))?;
     let old = OldFile::new(name, path, own.start_lsn, own.bytes, size, file);
     Ok(Opened::Whole(old))
 }
 
-/// A WAL file whose header does not hold, by its first commit. If it was being recycled, that is
-/// an old one, and the file lies below what is replayed.
+/// Derives the LSN range of a file with an invalid header from its first batch. If the file was being recycled, that
+/// batch is stale and the file lies below the replay range.
 async fn without_header(
     name: WalName,
     path: PathBuf,
@@ -202,14 +200,14 @@ async fn without_header(
     is_readable: bool,
 ) -> Result<Opened, StorageError> {
     let size = file.size().await;
-    let size = size.map_err(StorageError::io("cannot measure", &path))?;
+    let size = size.map_err(StorageError::io("cannot get the size of", &path))?;
     let bytes = size / BLOCK * BLOCK;
     let len = tailwater_shards::BLOCK_BYTES;
     let mut patience = Patience::default();
     let block = patience.read(&file, &path, BLOCK, len).await;
     let is_readable = is_readable && block.is_ok();
     let Some((first, _)) = CommitHeader::decode(&block.unwrap_or_default()) else {
-        // A copy that counts is of a WAL with a seal.
+        // A tail copy is used only if its WAL is sealed, so it never needs the headerless check.
         if is_readable || name.is_copy() || bytes <= BLOCK {
             return Ok(Opened::Unused(path));
         }
@@ -224,8 +222,8 @@ async fn without_header(
     Ok(Opened::Whole(old))
 }
 
-/// Whether there is any commit in a file. One that was being made has none, however it was torn; in
-/// one that was being recycled the first commit of its life before still holds.
+/// Searches a file for any valid batch header. A file torn during creation has none. A file torn during recycling still
+/// has a valid first batch from its previous use, and does not get here.
 async fn find_commit(mut old: OldFile) -> Opened {
     let mut at = 0;
     while at < old.search_end() {

@@ -1,4 +1,4 @@
-//! What the checkpoints and the WALs of the past say, read and put into the replay.
+//! Reads the checkpoints and WALs of previous generations into the replay state.
 #![deny(clippy::indexing_slicing)]
 
 use std::collections::BTreeMap;
@@ -23,22 +23,22 @@ use crate::wal::witness::{self, Testimony};
 /// The shard whose WAL holds the metadata.
 const METADATA_SHARD: u16 = 0;
 
-/// What the checkpoints of all generations say together.
+/// The merged checkpoints of all generations.
 #[derive(Default)]
 pub(super) struct Checkpoints {
-    /// By generation and shard.
+    /// Known LSN bounds of each WAL, by generation and shard.
     pub(super) known: BTreeMap<(Generation, u16), Known>,
     pub(super) seals: BTreeMap<(Generation, u16), u64>,
     pub(super) retired_below: Generation,
     pub(super) witnesses: BTreeMap<(Generation, u16), Testimony>,
     pub(super) doubtful: Vec<Doubtful>,
-    /// The number of the last checkpoint read.
+    /// Number of the last valid checkpoint of each generation and shard.
     pub(super) read: BTreeMap<(Generation, u16), u64>,
-    /// The last one that a commit of the WAL says was durable.
+    /// Number of the last checkpoint that a WAL batch references as durable.
     pub(super) testified: BTreeMap<(Generation, u16), u64>,
 }
 
-/// What there is on the disk, read.
+/// Everything read from the previous generations' checkpoints and WALs.
 pub(super) struct Read {
     pub(super) replay: Replay,
     pub(super) checkpoints: Checkpoints,
@@ -85,7 +85,7 @@ pub(super) async fn read_past(
     })
 }
 
-/// Takes the newest record of every partition, and what is known of the WALs.
+/// Puts the newest checkpoint entry of each partition into `replay`, and returns the known bounds of the WALs.
 pub(super) fn take_checkpoints(slots: Vec<Slot>, replay: &mut Replay) -> Checkpoints {
     let mut all = Checkpoints::default();
     for slot in &slots {
@@ -129,8 +129,8 @@ pub(super) fn take_checkpoints(slots: Vec<Slot>, replay: &mut Replay) -> Checkpo
     all
 }
 
-/// Two generations that sealed the same WAL agree; if they did not, the earlier end would be the
-/// one that nothing was served beyond.
+/// Adds a seal. Two generations that sealed the same WAL should agree; if they do not, the lower LSN wins, because
+/// nothing beyond it was served.
 pub(super) fn add_seal(seals: &mut BTreeMap<(Generation, u16), u64>, seal: Seal) {
     seals
         .entry((seal.generation, seal.shard))
@@ -139,14 +139,14 @@ pub(super) fn add_seal(seals: &mut BTreeMap<(Generation, u16), u64>, seal: Seal)
 }
 
 impl Checkpoints {
-    /// Where a later generation has sealed the WAL.
+    /// Returns the LSN at which a later generation sealed the WAL, if one did.
     pub(super) fn seal_of(&self, wal: &(Generation, u16)) -> Option<u64> {
         let seal = self.seals.get(wal).copied();
         seal.filter(|_| !planted::is(Planted::StaleCommitPastSeal))
     }
 }
 
-/// What the WALs of the past come to.
+/// Result of scanning the WALs of previous generations.
 #[derive(Default)]
 pub(super) struct Past {
     pub(super) seals: Vec<Seal>,
@@ -154,7 +154,7 @@ pub(super) struct Past {
     pub(super) unproven: Vec<Unproven>,
 }
 
-/// Walks all WALs and judges what does not hold in them and in the checkpoints.
+/// Scans all WALs, and classifies invalid WAL batches and checkpoints.
 pub(super) async fn scan_all(
     config: &StorageConfig,
     wals: &mut [OldWal],
@@ -179,7 +179,7 @@ pub(super) async fn scan_all(
 }
 
 impl Past {
-    /// Walks one WAL: the one with this index.
+    /// Scans the WAL with this index.
     async fn take(
         &mut self,
         index: usize,
@@ -232,8 +232,7 @@ impl Past {
     }
 }
 
-/// Names the WALs that a seal or a checkpoint knows to hold something still needed, and of which no
-/// file is there.
+/// Reports WALs that have no files although a seal, checkpoint or end marker shows that they hold needed data.
 fn miss_wals(wals: &[OldWal], checkpoints: &Checkpoints, replay: &mut Replay) {
     let sealed = checkpoints.seals.iter().map(|(key, end)| (*key, *end));
     let checked = checkpoints

@@ -1,15 +1,15 @@
-//! Writes anew what of a past WAL nothing says had been durable.
+//! Rewrites the tail of a previous WAL that is not known to have been fsynced.
 //!
-//! What a start finds at the end of a WAL had been written, and whether it had been synced nobody
-//! knows. A sync that failed may have ended the process: then what was written can still be read,
-//! but it may be on no disk, and another sync may succeed and bring it to none. So before anything
-//! is served, the end of the WAL is copied, block by block, to a file of its own beside the one it
-//! lies in, and synced there: not in place, where a power cut could take blocks that had been
-//! acknowledged.
+//! Data at the end of a WAL was written, but recovery cannot tell whether it was fsynced. If a failed fsync terminated
+//! the process, the data may be readable without being on disk, and a later fsync can succeed without persisting it. So
+//! before any request is served, the tail is copied block by block to a new file beside the original and fsynced there.
+//! Rewriting it in place would risk losing acknowledged blocks on power loss.
 //!
-//! Invariants: a copy counts once its WAL is sealed, and then in place of what it was made from;
-//! a WAL is sealed once its copies are durable; a copy of a WAL that no seal knows may be torn and
-//! is removed before another is made.
+//! Invariants:
+//!
+//! - A copy replaces its original once the WAL is sealed.
+//! - A WAL is sealed only after its copies are durable.
+//! - A copy of an unsealed WAL may be torn, and is deleted before a new one is made.
 #![deny(clippy::indexing_slicing)]
 
 use tailwater_shards::planted::{self, Planted};
@@ -27,27 +27,27 @@ use crate::patience::Patience;
 use crate::wal::file::{WalFileHeader, WalName, usize_of};
 use crate::wal::reader::OldFile;
 
-/// How much is copied at a time.
+/// Bytes copied per read and write.
 const PIECE_BYTES: u64 = 1 << 20;
 
-/// The end of a WAL that nothing says had been durable, and that has something in it.
+/// A non-empty WAL tail that is not known to have been fsynced.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Unproven {
-    /// The index of the WAL, and of its first file among the files of the past.
+    /// Index of the WAL. `file_base` is the index of its first file among all previous WAL files.
     pub(super) wal: usize,
     pub(super) file_base: usize,
     pub(super) from_lsn: u64,
     pub(super) end_lsn: u64,
 }
 
-/// Where a part of a file has been copied to.
+/// Maps the tail of an original WAL file to its copy.
 struct Copied {
     file: usize,
     position: u64,
     to: usize,
 }
 
-/// Of a WAL that is sealed the copies count, of any other only the originals.
+/// Selects a WAL's files: tail copies replace the original data if the WAL is sealed, and are ignored otherwise.
 pub(super) fn settle(wal: &mut OldWal, is_sealed: bool) {
     let all = std::mem::take(&mut wal.files);
     let (copies, mut files): (Vec<_>, Vec<_>) =
@@ -66,7 +66,7 @@ pub(super) fn settle(wal: &mut OldWal, is_sealed: bool) {
     wal.files = files;
 }
 
-/// Copies the unproven ends, durably, and lets the logs read what is in them from the copies.
+/// Durably copies the unsynced tails, and points the logs' extents at the copies.
 pub(super) async fn relog(
     config: &StorageConfig,
     cluster_id: Uuid,
@@ -121,7 +121,7 @@ pub(super) async fn relog(
     Ok(())
 }
 
-/// Removes what a start that did not get so far as to seal has copied.
+/// Deletes tail copies left by a recovery that was interrupted before it wrote the seals.
 async fn remove_unsealed(
     config: &StorageConfig,
     checkpoints: &Checkpoints,
@@ -148,8 +148,8 @@ async fn remove_unsealed(
     Ok(removed)
 }
 
-/// Copies a part of a file to one of its own, which covers the LSNs up to where the file ends, so
-/// that the WAL goes on after it as it did. The copy is durable, its name not yet.
+/// Copies an LSN range of a WAL file to a new file. The copy covers all LSNs up to the end of the original, so that the
+/// next file still follows without a gap. On return its data is durable, but its directory entry is not.
 async fn copy(
     config: &StorageConfig,
     cluster_id: Uuid,
@@ -167,9 +167,9 @@ async fn copy(
         return Err(StorageError::Locked { path });
     }
     let bytes = BLOCK + (file.end_lsn() - from);
-    // As much as is there to be searched: a header may claim more than any disk has.
+    // Size the copy from the data actually present, because a header may declare an impossibly large file.
     let there = BLOCK + (file.search_end().max(upto) - from);
-    to.truncate(there).await.map_err(failed("cannot size"))?;
+    to.truncate(there).await.map_err(failed("cannot resize"))?;
     let mut patience = Patience::default();
     let mut at = from;
     while at < upto {
@@ -179,7 +179,7 @@ async fn copy(
             .await
             .map_err(StorageError::io("cannot read", &file.path))?;
         if read.len() < len {
-            let what = "the file ends before its last commit";
+            let what = "WAL file ends before the end of its last batch";
             return Err(StorageError::corrupt(
                 &file.path,
                 file.position_of(at),

@@ -1,7 +1,8 @@
-//! Files that a checkpoint which does not hold may have let go. Compaction removes a segment's file
-//! once a checkpoint names the one that took its place. When that checkpoint is lost, the one before
-//! still names the file; its records lie in one that nobody names, and that cleaning would take for
-//! an orphan. So the start is refused, as long as everything is there.
+//! Detects segment files that were deleted on the strength of a checkpoint that is now invalid.
+//!
+//! Compaction deletes a segment file once a checkpoint references its replacement. If that checkpoint is lost, the
+//! previous one still references the deleted file, and the records are in an unreferenced file that the cleaner would
+//! delete as an orphan. Startup therefore fails while all the data still exists.
 #![deny(clippy::indexing_slicing)]
 
 use std::collections::BTreeSet;
@@ -16,8 +17,8 @@ use crate::error::{Corrupt, StorageError};
 use crate::ids::TopicPartition;
 use crate::segment::SegmentName;
 
-/// Refuses a start on a checkpoint that is not the last one, if a log lacks a file. What a WAL has
-/// lost besides, `unknown`, may be the deletion of its topic: then that is named as well.
+/// Fails startup if a checkpoint is invalid and a log is missing a segment file. The error also lists `unknown`, the
+/// unattributed WAL corruption, which may hide the topic's deletion.
 pub(super) async fn refuse_replaced(
     config: &StorageConfig,
     checkpoints: &Checkpoints,
@@ -33,27 +34,27 @@ pub(super) async fn refuse_replaced(
             let paths = suspects.iter().map(|(path, _)| path.as_path());
             let lost = unknown.iter().map(|damage| damage.file.as_path());
             let why = reasons(paths.collect(), lost.collect());
-            let what = format!("{why}: segment {} of {tp} is gone", name.stem());
+            let what = format!("{why}: segment {} of {tp} is missing", name.stem());
             return Err(StorageError::corrupt(file.clone(), *position, what));
         }
     }
     Ok(())
 }
 
-/// Why a file may be gone that is named.
+/// Formats the possible reasons why a referenced segment file is missing.
 fn reasons(checkpoints: Vec<&Path>, wals: BTreeSet<&Path>) -> String {
     let or = |paths: Vec<String>| paths.join(" or ");
     let names = checkpoints.iter().map(|path| path.display().to_string());
     let damaged = or(names.collect());
-    let mut why = format!("a checkpoint that had been durable is damaged ({damaged})");
+    let mut why = format!("a previously durable checkpoint is corrupt ({damaged})");
     if !wals.is_empty() {
         let names = wals.iter().map(|path| path.display().to_string());
-        why += &format!(", or a deletion is lost ({})", or(names.collect()));
+        why += &format!(", or a topic deletion was lost ({})", or(names.collect()));
     }
     why
 }
 
-/// A segment with records at or after the log start, and without its file.
+/// Returns a segment that has records at or after the log start offset but no file, if there is one.
 async fn missing(
     config: &StorageConfig,
     tp: TopicPartition,
@@ -88,9 +89,9 @@ mod tests {
         let only = reasons(vec![one, two], BTreeSet::new());
         assert_eq!(
             only,
-            "a checkpoint that had been durable is damaged (/d/1.ckpt or /d/2.ckpt)"
+            "a previously durable checkpoint is corrupt (/d/1.ckpt or /d/2.ckpt)"
         );
         let both = reasons(vec![one], BTreeSet::from([wal]));
-        assert!(both.ends_with("(/d/1.ckpt), or a deletion is lost (/d/wal/1.wal)"));
+        assert!(both.ends_with("(/d/1.ckpt), or a topic deletion was lost (/d/wal/1.wal)"));
     }
 }

@@ -1,8 +1,8 @@
-//! What the scans of all WALs and the checkpoints come to: the metadata, the seals, and for each
-//! partition its log as it was.
+//! Merges checkpoints and WAL entries into the cluster metadata and the recovered state of each log. This module does
+//! no I/O.
 //!
-//! Plain state, no I/O. Runs are put together by offset, whatever file, shard or generation they
-//! come from; the copies that carrying made are dropped by offset.
+//! Extents are ordered by offset, regardless of their file, shard or generation. Duplicates created by relocation are
+//! dropped by offset.
 #![deny(clippy::indexing_slicing)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,64 +21,65 @@ use crate::wal::format::{EntryHeader, EntryKind};
 use crate::wal::gather::Span;
 use crate::wal::witness::{Row, Testimony};
 
-/// What is known of one partition.
+/// The checkpoint entry and WAL entries collected for one partition.
 #[derive(Default)]
 pub(crate) struct Partition {
     pub(crate) record: Option<PartitionRecord>,
     runs: Vec<SeedRun>,
-    /// Epochs that begin inside runs, and batches of idempotent producers.
+    /// Leader epochs that start inside extents, with their start offsets.
     epochs: Vec<(i32, i64)>,
     summaries: Vec<BatchSummary>,
-    /// Epochs that begin by entries of their own.
+    /// Leader epochs started by explicit WAL entries.
     epoch_starts: Vec<(i32, i64)>,
     gaps_upto: i64,
-    /// A WAL or a witness knows of a truncation, and no checkpoint does.
+    /// Whether a WAL or end marker shows a truncation that no checkpoint records.
     lacks_truncation: bool,
     log_start: i64,
     lost: Vec<(i64, i64, Corrupt)>,
-    /// Where it ended at least, as a witness says, and what is lost of its WAL.
+    /// Lower bound of the end offset according to an end marker, and the lost WAL range that may have held the last
+    /// records.
     ended: Option<(i64, Option<Corrupt>)>,
 }
 
 #[derive(Default)]
 pub(crate) struct Replay {
     pub(crate) partitions: BTreeMap<TopicPartition, Partition>,
-    /// Partitions that are no more: what the WALs still have of them is none of a log.
+    /// Deleted partitions, whose remaining WAL entries are ignored.
     pub(crate) dropped: BTreeSet<TopicPartition>,
     pub(crate) metadata: BTreeMap<u64, Bytes>,
     pub(crate) metadata_snapshot: Option<(u64, Bytes)>,
-    /// Metadata entries whose headers hold and whose bodies do not, by number.
+    /// Metadata entries with a valid header but a corrupt body, by entry number.
     lost_metadata: BTreeMap<u64, Corrupt>,
-    /// What nobody can read of the WALs.
+    /// Unreadable ranges of all WALs.
     unread: Vec<Unread>,
-    /// One more than the highest number of a metadata entry met so far.
+    /// The highest metadata entry number seen so far, plus one.
     metadata_met: u64,
-    /// Damage that cost nothing.
+    /// Corruption that caused no data loss.
     pub(crate) noticed: Vec<Corrupt>,
     pub(crate) lost_unknown: Vec<Corrupt>,
-    /// What is lost of the WAL at hand, by LSN.
+    /// Unreadable ranges of the WAL being scanned, in LSN order.
     lost_ranges: Vec<LostRange>,
-    /// Metadata entries below this number had been durable; where the last one may have been.
+    /// The number below which metadata entries were durable, and the lost WAL range that may have held the last one.
     metadata_end: (u64, Option<Corrupt>),
-    /// What to name when records are missing of which nothing else is known: a file and a position.
+    /// File and position to report for missing records whose location is unknown.
     pub(crate) missing_in: Option<(PathBuf, u64)>,
-    /// What is added to a file's index: the files of all WALs are numbered through.
+    /// Offset added to file indexes, so that the files of all WALs are numbered consecutively.
     pub(crate) file_base: usize,
-    /// The WAL at hand is of the shard that metadata live on.
+    /// Whether the WAL being scanned belongs to the metadata shard.
     pub(crate) has_metadata: bool,
 }
 
-/// Commits that nobody can read.
+/// A range of unreadable WAL batches.
 struct Unread {
-    /// The file among those of all WALs, if it is there, and the position in it.
+    /// Index of the file among the files of all WALs, or `None` if the file is missing.
     file: Option<usize>,
     position: u64,
-    /// The number of the metadata entry that was to come next, if metadata may be among it.
+    /// Number of the next expected metadata entry, if the range may contain metadata.
     metadata: Option<u64>,
     damage: Corrupt,
 }
 
-/// Records that are missing: up to where, and where the runs before and behind lie.
+/// A range of missing offsets: its end, and the WAL locations of the extents before and after it.
 struct Gap {
     until: i64,
     before: Option<(usize, u64)>,
@@ -93,23 +94,22 @@ impl Unread {
     }
 }
 
-/// How many places are named beside the first where one of several must have held what is lost.
+/// Maximum number of additional candidate locations listed in an error about lost data.
 const PLACES_MAX: usize = 4;
 
-/// Other places that may have held what is lost, as many as are named.
+/// Formats the other locations that may have held the lost data, listing at most [`PLACES_MAX`].
 fn or_others<'a>(places: impl Iterator<Item = &'a Corrupt>) -> String {
     let places: Vec<&Corrupt> = places.collect();
     let named = places.iter().take(PLACES_MAX);
     let named = named.map(|at| format!(", or at byte {} of {}", at.position, at.file.display()));
     let more = places.len().saturating_sub(PLACES_MAX);
-    let more = (more > 0).then(|| format!(", or at one of {more} places more"));
+    let more = (more > 0).then(|| format!(", or at one of {more} other locations"));
     named.chain(more).collect()
 }
 
-/// What there is to do about lost metadata, and why nothing else is done.
-const METADATA_REMEDY: &str = "nobody can tell what they said, and topics may be among it, so the \
-                               start is refused and nothing is altered; put back the file as it was \
-                               before the damage, or the whole data directory from a copy";
+/// Explanation and remedy appended to the error for lost metadata.
+const METADATA_REMEDY: &str = "they may define topics, so startup was aborted without modifying any data; \
+                               restore this file or the whole data directory from a backup";
 
 impl Sink for Replay {
     fn entry(&mut self, header: &EntryHeader, body: &[u8], file: usize, position: u64) {
@@ -210,9 +210,9 @@ impl Partition {
             let bytes = body.get(found.range).unwrap_or_default();
             self.summaries.extend(BatchSummary::of(&batch, bytes));
         }
-        // A body under a right checksum that does not hold the batches it names was never ours.
+        // The checksum matches but the body does not contain the declared batches, so the broker did not write it.
         if next != header.end || header.base < 0 || header.segment > header.base {
-            let what = "a run does not hold the batches that it names".to_owned();
+            let what = "WAL extent does not contain the record batches that its header declares".to_owned();
             let damage = Corrupt {
                 file: format!("WAL file {file}").into(),
                 position,
@@ -229,7 +229,8 @@ impl Partition {
         });
     }
 
-    /// A witness says where the log ended at least, and with what it may have been lost.
+    /// Applies an end marker row: a lower bound of the log's end offset, and the lost range that may have held its last
+    /// records.
     fn ended(&mut self, row: &Row, lost: Option<&Corrupt>) {
         self.log_start = self.log_start.max(row.log_start);
         if self.ended.as_ref().is_none_or(|(end, _)| *end < row.end) {
@@ -237,7 +238,7 @@ impl Partition {
         }
     }
 
-    /// The log that checkpoint and runs come to.
+    /// Builds the recovered log from its checkpoint entry and extents.
     pub(crate) fn assemble(mut self, tp: TopicPartition, now_ms: i64, replay: &Replay) -> SeedLog {
         let record = self.record.take();
         let mut log = SeedLog::default();
@@ -257,8 +258,7 @@ impl Partition {
             expected_end = record.end;
             epochs = record.epochs;
         }
-        // By offset; of two copies the longer first, of equal ones the newer, which lies in the
-        // file that is freed last.
+        // Sort by offset. Among duplicates prefer the longer extent, then the newer one, whose file is freed last.
         self.runs.sort_by_key(|run| {
             (
                 run.span.base,
@@ -279,7 +279,7 @@ impl Partition {
             log.damage = Some(Corrupt {
                 file,
                 position,
-                what: format!("the last segment of {tp} has not the length of its records"),
+                what: format!("the length of the last segment of {tp} does not match its records"),
             });
         }
         let elsewhere = self.lost.drain(..).filter(|(_, end, _)| *end <= log.end);
@@ -287,7 +287,8 @@ impl Partition {
         log.log_start = log.log_start.max(self.log_start).min(log.end);
         log.gaps_upto = log.gaps_upto.max(self.gaps_upto);
         log.epochs.trim_start(log.log_start);
-        // Nothing is left of it, and its file may be removed: what comes next begins another.
+        // The log is empty and its last segment's file may already be deleted, so the next append must start a new
+        // segment.
         if log.log_start == log.end
             && let Some(last) = log.segments.last_mut()
         {
@@ -296,7 +297,7 @@ impl Partition {
         log
     }
 
-    /// Puts run after run to the end of the log; returns where a gap is.
+    /// Appends the extents to the log in order. Stops at the first gap and returns it.
     fn join(&self, log: &mut SeedLog, now_ms: i64) -> Option<Gap> {
         let gap = |log: &SeedLog, run: &SeedRun| {
             let before = log.runs.last();
@@ -313,7 +314,7 @@ impl Partition {
             if run.span.base > log.end {
                 return gap(log, run);
             }
-            // Carrying joins runs and never divides them: what a longer copy holds, it replaces.
+            // Relocation merges extents but never splits them, so a longer copy replaces the extents that it covers.
             while log
                 .runs
                 .last()
@@ -359,8 +360,7 @@ impl Partition {
         log.producers.batches = batches;
     }
 
-    /// What acknowledged records are missing, if any are, and where they had been as far as anything
-    /// tells.
+    /// Returns an error if acknowledged records are missing, with the best known location of the loss.
     fn damage(
         &self,
         tp: TopicPartition,
@@ -371,7 +371,7 @@ impl Partition {
     ) -> Option<Corrupt> {
         if self.lacks_truncation {
             let (file, position) = replay.missing_in();
-            let what = format!("the checkpoint of a truncation of {tp} is missing");
+            let what = format!("the checkpoint that records a truncation of {tp} is missing");
             return Some(Corrupt {
                 file,
                 position,
@@ -394,7 +394,7 @@ impl Partition {
         let gap = gap.or_else(|| is_short.then(at_the_end))?;
         let until = gap.until;
         let mut unread = replay.unread_about(&gap).into_iter();
-        // The witness knows by LSN where the last records were.
+        // The end marker has the LSN of the last records, so prefer its location for a missing tail.
         let witnessed = ended.and_then(|(_, lost)| lost.as_ref());
         let (lost, others) = match witnessed {
             Some(lost) if !is_between => (Some(lost), String::new()),
@@ -407,14 +407,15 @@ impl Partition {
             file,
             position,
             what: format!(
-                "records {end}..{until} of {tp} that had been durable are missing here{others}"
+                "previously durable records {end}..{until} of {tp} are missing here{others}"
             ),
         })
     }
 }
 
 impl Replay {
-    /// Whether what is said of a partition in that timeline is of the log that its checkpoint knows.
+    /// Returns whether an entry in this timeline belongs to the log in the partition's checkpoint. A newer timeline
+    /// marks the truncation's checkpoint as missing.
     fn counts(&mut self, tp: TopicPartition, timeline: Timeline) -> bool {
         if self.dropped.contains(&tp) {
             return false;
@@ -430,8 +431,8 @@ impl Replay {
         timeline == known
     }
 
-    /// Compares what the WAL has said, which was walked just now, with what its witness says. What
-    /// lies below the LSN the checkpoint knows.
+    /// Compares the WAL just scanned with its end marker. Rows below `from_lsn` are skipped, because the checkpoint
+    /// covers them.
     pub(crate) fn compare(&mut self, witness: Option<&Testimony>, from_lsn: u64) {
         let lost = std::mem::take(&mut self.lost_ranges);
         let Some(witness) = witness else { return };
@@ -440,7 +441,7 @@ impl Replay {
             if !self.counts(row.tp, row.timeline) {
                 continue;
             }
-            // The last range that begins at or before it holds it, if any does.
+            // If the entry is in a lost range, it is in the last one that starts at or before its LSN.
             let own = lost.iter().rev().find(|lost| lost.from <= row.lsn);
             let own = own.map(|lost| &lost.damage).or(last);
             self.partitions.entry(row.tp).or_default().ended(row, own);
@@ -450,32 +451,32 @@ impl Replay {
         }
     }
 
-    /// What nobody can read of the WALs, which may have held the missing records: first what lies
-    /// between the runs round them, then all else, as carrying logs old records behind newer ones.
+    /// Returns the unreadable WAL ranges that may have held the missing records. Ranges between the neighbouring
+    /// extents come first. The rest are included because relocation writes old records after newer ones.
     fn unread_about(&self, gap: &Gap) -> Vec<&Corrupt> {
         let mut unread: Vec<&Unread> = self.unread.iter().collect();
         unread.sort_by_key(|unread| !unread.lies_in(gap));
         unread.iter().map(|unread| &unread.damage).collect()
     }
 
-    /// What to name when something is missing of which nothing else is known.
+    /// Returns the location to report for missing data whose real location is unknown.
     fn missing_in(&self) -> (PathBuf, u64) {
         self.missing_in.clone().unwrap_or_else(|| ("WAL".into(), 0))
     }
 
-    /// The number of the first metadata entry that no snapshot has.
+    /// Returns the number of the first metadata entry after the snapshot.
     fn metadata_from(&self) -> u64 {
         self.metadata_snapshot.as_ref().map_or(0, |(upto, _)| *upto)
     }
 
-    /// The number of the metadata entry.
+    /// Records that a metadata entry was seen, and returns its number.
     fn meet_metadata(&mut self, header: &EntryHeader) -> u64 {
         let number = u64::try_from(header.base).unwrap_or(0);
         self.metadata_met = self.metadata_met.max(number.saturating_add(1));
         number
     }
 
-    /// The metadata entries after the snapshot, in order, and the number of the next one.
+    /// Returns the metadata entries after the snapshot, in order, and the next entry number.
     pub(crate) fn metadata_entries(&self) -> Result<(Vec<Bytes>, u64), StorageError> {
         let mut next = self.metadata_from();
         let mut entries = Vec::new();
@@ -495,8 +496,8 @@ impl Replay {
         }
     }
 
-    /// Names where metadata entries were that are nowhere else: themselves, if their headers hold, or
-    /// what cannot be read between the entries before and behind them.
+    /// Builds the error for the lost metadata entries `from..upto`. It gives their own positions if their headers are
+    /// valid, or else the unreadable ranges between the neighbouring entries.
     fn metadata_lost(&self, from: u64, upto: u64) -> StorageError {
         let own = self.lost_metadata.range(from..upto).map(|(_, lost)| lost);
         let mut places: Vec<&Corrupt> = own.collect();
@@ -513,7 +514,7 @@ impl Replay {
         let (file, position) = place.unwrap_or_else(|| self.missing_in());
         let others = or_others(places.into_iter().skip(1));
         let what = format!(
-            "metadata entries {from}..{upto} that had been durable are lost here{others}: \
+            "previously durable metadata entries {from}..{upto} were lost here{others}: \
              {METADATA_REMEDY}"
         );
         StorageError::corrupt(file, position, what)
@@ -536,6 +537,6 @@ mod tests {
                      4 of a.wal";
         assert_eq!(or_others(places.iter().take(4)), named);
         let all = or_others(places.iter());
-        assert_eq!(all, format!("{named}, or at one of 3 places more"));
+        assert_eq!(all, format!("{named}, or at one of 3 other locations"));
     }
 }

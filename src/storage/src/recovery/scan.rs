@@ -1,8 +1,7 @@
-//! Walks one WAL of a past generation from where its checkpoint says to where it ends.
+//! Scans one WAL of a previous generation, from its checkpoint's replay LSN to its end.
 //!
-//! At the first commit that does not hold, what comes later decides: if a later valid commit, the
-//! checkpoint or a seal says that it had been durable, it is damage, which is named and contained;
-//! otherwise it is the torn tail, and the WAL ends there.
+//! An invalid WAL batch is corruption if a later valid batch, the checkpoint, the end marker or a seal proves that it
+//! was durable. The scan then reports it and continues. Otherwise it is a torn tail, and the WAL ends there.
 #![deny(clippy::indexing_slicing)]
 
 use std::path::PathBuf;
@@ -23,86 +22,86 @@ use crate::wal::format::{
 use crate::wal::reader::OldFile;
 use crate::wal::witness::Reach;
 
-/// The WAL of one generation and shard, its files by start LSN.
+/// The WAL of one generation and shard, with its files sorted by start LSN.
 pub(crate) struct OldWal {
     pub(crate) generation: Generation,
     pub(crate) shard: u16,
     pub(crate) files: Vec<OldFile>,
-    /// Files of it whose place in the stream nobody can tell.
+    /// Files of this WAL whose LSN range cannot be determined.
     pub(crate) unplaced: Vec<PathBuf>,
 }
 
-/// Who takes what a scan finds.
+/// Receiver of the results of a WAL scan.
 pub(crate) trait Sink {
-    /// A valid entry; `position` is its body's in the file with this index.
+    /// Handles a valid entry. `position` is the position of its body in the file with index `file`.
     fn entry(&mut self, header: &EntryHeader, body: &[u8], file: usize, position: u64);
-    /// An acknowledged entry whose body does not hold.
+    /// Handles an acknowledged entry whose body is corrupt.
     fn lost(&mut self, header: &EntryHeader, damage: &Corrupt);
-    /// Damage that cost nothing.
+    /// Handles corruption that caused no data loss.
     fn noticed(&mut self, damage: Corrupt);
-    /// Acknowledged commits whose entries nobody can read.
+    /// Handles acknowledged WAL batches whose entries are unreadable.
     fn lost_range(&mut self, lost: LostRange);
 }
 
-/// What is known from elsewhere of a WAL's end.
+/// LSN bounds of a WAL that are known from checkpoints, seals and the end marker.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Known {
-    /// Where replay begins.
+    /// LSN at which replay starts.
     pub(crate) from_lsn: u64,
-    /// Everything that begins below was durable.
+    /// Every WAL batch that starts below this LSN was durable.
     pub(crate) durable_lsn: u64,
-    /// A later generation has sealed the WAL here.
+    /// LSN at which a later generation sealed the WAL.
     pub(crate) seal: Option<u64>,
-    /// What the witness knows of.
+    /// The LSN range that the end marker covers.
     pub(crate) witnessed: Option<Reach>,
 }
 
 impl Known {
-    /// Whether the witness knows all that the commits between had to say.
+    /// Returns whether the end marker covers every log changed by the WAL batches in `from..upto`.
     fn accounts_for(&self, from: u64, upto: u64) -> bool {
         self.witnessed
             .is_some_and(|reach| reach.accounts_for(from, upto))
     }
 }
 
-/// Commits that are gone.
+/// A range of lost WAL batches.
 #[derive(Debug, Clone)]
 pub(crate) struct LostRange {
     pub(crate) from: u64,
-    /// Which of the WAL's files they were in, if it is there.
+    /// Index of the WAL file that held the batches, or `None` if the file is missing.
     pub(crate) file: Option<usize>,
-    /// The witness knows what was in them.
+    /// Whether the end marker shows which logs the batches changed.
     pub(crate) accounted: bool,
     pub(crate) damage: Corrupt,
 }
 
-/// Where a walk through a WAL stands, and what it has seen.
+/// Position and accumulated state of a WAL scan.
 struct Walk {
     known: Known,
     scanned: Scanned,
-    /// The commit before, if it is known.
+    /// LSN and header checksum of the previous batch, if known.
     before: Option<(u64, u32)>,
     lsn: u64,
     proven_lsn: u64,
     content_end: u64,
-    /// The commits after the first place that did not hold: looked for once, however many such
-    /// places there are.
+    /// The valid batches after the first invalid position. Searched once, however many invalid positions follow.
     ahead: Option<Vec<Seen>>,
 }
 
-/// How a scan ended.
+/// Result of a WAL scan.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Scanned {
     pub(crate) end_lsn: u64,
     pub(crate) commits: u64,
     pub(crate) torn: bool,
-    /// The number of the last checkpoint that a commit says was durable.
+    /// Number of the last checkpoint that a WAL batch references as durable.
     pub(crate) checkpoint: u64,
-    /// From here on nothing says that what was found had been durable.
+    /// LSN from which the scanned data is not proven to have been durable.
     pub(crate) unproven_lsn: Option<u64>,
 }
 
-/// A commit behind a place that does not hold; what it and all valid ones behind it tell.
+/// A valid batch after an invalid position, with the highest durable LSN and checkpoint number recorded by it or any
+/// later batch.
 #[derive(Debug, Clone, Copy)]
 struct Seen {
     at: u64,
@@ -110,10 +109,10 @@ struct Seen {
     checkpoint: u64,
 }
 
-/// What the valid commits after some place tell.
+/// Proof of durability provided by the valid batches after an invalid position.
 #[derive(Debug, Default)]
 struct Evidence {
-    /// The first of them.
+    /// LSN of the first of those batches.
     next: Option<u64>,
     durable_lsn: u64,
     checkpoint: u64,
@@ -130,12 +129,12 @@ impl Evidence {
     }
 }
 
-/// A commit that was found where one was expected.
+/// Result of reading the WAL batch expected at an LSN.
 enum Found {
     Whole(CommitHeader, u32, Bytes),
-    /// The header holds, something after it does not.
+    /// The batch header is valid, but an entry is corrupt or unreadable.
     Broken(CommitHeader, u32, Option<Bytes>),
-    /// The WAL went on in the next file.
+    /// The WAL continues in the next file, at this LSN.
     Jump(u64),
     Nothing,
 }
@@ -175,13 +174,13 @@ impl OldWal {
         }
     }
 
-    /// The first commit of the file that begins at this LSN.
+    /// Returns the first batch header of the file that starts at `lsn`.
     async fn first_of(&mut self, lsn: u64) -> Option<CommitHeader> {
         let file = self.files.iter_mut().find(|file| file.start_lsn == lsn)?;
         file.header_at(lsn).await.map(|(header, _)| header)
     }
 
-    /// The commits after the LSN whose headers hold, in order.
+    /// Returns the batches after `lsn` that have valid headers, in LSN order.
     async fn commits_after(&mut self, lsn: u64) -> Vec<Seen> {
         let (mut seen, mut without) = (Vec::new(), 0);
         for file in self.files.iter_mut().filter(|file| file.end_lsn() > lsn) {
@@ -203,9 +202,9 @@ impl OldWal {
                     None => at += BLOCK,
                 }
             }
-            // Of the commits under way at the end those before others may be missing. But no file is begun
-            // before something in the one before it is durable: one may have had a single commit, which is
-            // damaged; behind two without any there is none.
+            // Writes in flight at a crash can complete out of order, but a file is only started once something in the
+            // previous file is durable. One file without a valid batch may have had a single, now corrupt, batch. After
+            // two such files there can be no more batches.
             without = match began_after && seen.len() == found_before {
                 true => without + 1,
                 false => 0,
@@ -215,7 +214,7 @@ impl OldWal {
             }
         }
         seen.sort_unstable_by_key(|seen| seen.at);
-        // What each tells, and all behind it.
+        // Give each batch the maximum values of itself and all later batches.
         let mut behind = (0, 0);
         for seen in seen.iter_mut().rev() {
             behind = (
@@ -227,9 +226,9 @@ impl OldWal {
         seen
     }
 
-    /// A commit whose header does not hold. Where it begins the next one knows, or the one before it;
-    /// how much it holds its entries' own headers say: each has a checksum of its own, and the bodies
-    /// begin where the headers end. `None`: nobody can tell what was in it.
+    /// Reconstructs a batch whose header is corrupt. Its start LSN comes from the previous or next batch. Its length
+    /// comes from the entry headers, which have their own checksums and are directly followed by the bodies. Returns
+    /// `None` if the contents cannot be determined.
     async fn without_header(
         &mut self,
         lsn: u64,
@@ -243,20 +242,20 @@ impl OldWal {
                 return None;
             }
         }
-        // With nothing behind it, what was durable ends with it or later.
+        // Without a later batch, the known durable LSN is at or after the end of this one.
         let upto = next.unwrap_or(durable);
         let index = self.index_of(lsn)?;
         let file = self.files.get_mut(index)?;
         let place = file.position_of(lsn);
         let block = file.at(place, tailwater_shards::BLOCK_BYTES).await?;
         if CommitHeader::decode(&block).is_some() {
-            // It holds and belongs elsewhere: what was here is not.
+            // A valid header that belongs to another LSN is stale data, so the expected batch is gone.
             return None;
         }
         let rest = usize_of(upto.min(file.end_lsn()) - lsn);
         let headers = block.get(COMMIT_HEADER_BYTES..)?;
         let (count, length) = if headers.iter().all(|byte| *byte == 0) {
-            // One that held nothing: a block of zeros could be any commit that is gone.
+            // Possibly an empty batch. Require a repairable header, because a block of zeros could be any lost batch.
             let (header, _) = mended(&block, CommitHeader::decode)?;
             (header.lsn == lsn && header.entries == 0).then_some((0, block.len()))?
         } else {
@@ -293,8 +292,8 @@ impl OldWal {
         fits.then_some((header, commit))
     }
 
-    /// Where the next file begins, if that is with a commit whose header does not hold: the damage may be there.
-    /// It is if nothing was ever written at the LSN, which comes with it.
+    /// Returns the start LSN of the next file if its first batch header is invalid, since the corruption may be there.
+    /// The flag is `true` if nothing was ever written at `lsn`, which confirms it.
     async fn next_file_is_damaged(&mut self, lsn: u64) -> Option<(u64, bool)> {
         let index = self.index_of(lsn)?;
         let file = self.files.get_mut(index)?;
@@ -307,7 +306,7 @@ impl OldWal {
         (is_there && self.first_of(begin).await.is_none()).then_some((begin, is_unused))
     }
 
-    /// Walks the WAL and hands every entry over, in order.
+    /// Scans the WAL and passes every entry to `sink`, in order.
     pub(crate) async fn scan(&mut self, known: Known, sink: &mut impl Sink) -> Scanned {
         let mut walk = Walk::new(known);
         while known.seal.is_none_or(|seal| walk.lsn < seal) {
@@ -327,8 +326,8 @@ impl OldWal {
         walk.end()
     }
 
-    /// Torn or rotten? `false`: torn, and the WAL ends here. Damage is named, what can be read of it
-    /// handed over, and passed.
+    /// Classifies an invalid batch. Returns `false` for a torn tail, which ends the WAL. For corruption, reports it,
+    /// passes on the readable entries, and moves past it.
     async fn judge(&mut self, walk: &mut Walk, found: Found, sink: &mut impl Sink) -> bool {
         let (known, lsn) = (walk.known, walk.lsn);
         if walk.ahead.is_none() {
@@ -356,7 +355,7 @@ impl OldWal {
         }
         walk.before = None;
         if let Some((header, commit)) = self.without_header(lsn, evidence.next, durable).await {
-            let what = "a commit's header is damaged, and its entries are read without it";
+            let what = "WAL batch header is corrupt; its entries were recovered without it";
             sink.noticed(self.damage_at(lsn, what));
             self.hand_over_broken(&header, Some(&commit), known, sink);
             walk.go_on(header.end_lsn());
@@ -369,11 +368,11 @@ impl OldWal {
                 walk.go_on(begin);
                 return true;
             }
-            // What an earlier use of the file has left here looks like a damaged commit, too. So the beginning
-            // of the next file is a loss of its own: whoever knows where records were finds the right one.
+            // Stale data from an earlier use of the file also looks like a corrupt batch. Report the start of the next
+            // file as a separate lost range, so that a lookup by LSN finds the right one.
             next = next.min(begin);
         }
-        let what = "a commit that had been durable is damaged";
+        let what = "a previously durable WAL batch is corrupt";
         let lost = LostRange {
             from: lsn,
             file: self.index_of(lsn),
@@ -402,7 +401,7 @@ impl OldWal {
                     .into()
                 }),
                 position: if self.unplaced.is_empty() { lsn } else { 0 },
-                what: format!("{what}: its file is missing, or its place cannot be read"),
+                what: format!("{what}: its file is missing or has an unreadable header"),
             },
         }
     }
@@ -412,7 +411,7 @@ impl OldWal {
         self.hand_over_entries(entries, header, commit, sink);
     }
 
-    /// Those whose bodies hold.
+    /// Passes the entries with valid bodies to `sink`.
     fn hand_over_entries(
         &self,
         entries: impl Iterator<Item = EntryHeader>,
@@ -435,7 +434,7 @@ impl OldWal {
         }
     }
 
-    /// The entries that hold are as good as any; the others are named.
+    /// Passes a corrupt batch's valid and repairable entries to `sink`, and reports the others.
     fn hand_over_broken(
         &self,
         header: &CommitHeader,
@@ -443,7 +442,7 @@ impl OldWal {
         known: Known,
         sink: &mut impl Sink,
     ) {
-        let damage = self.damage_at(header.lsn, "a commit that had been durable is damaged");
+        let damage = self.damage_at(header.lsn, "a previously durable WAL batch is corrupt");
         let lost = || LostRange {
             from: header.lsn,
             file: self.index_of(header.lsn),
@@ -457,7 +456,7 @@ impl OldWal {
         for (index, entry) in entry_headers(header, commit).enumerate() {
             let entry = entry.or_else(|| {
                 let entry = mended_entry(commit, index)?;
-                let what = "an entry's header has a wrong bit, which its checksum tells";
+                let what = "corrected a single-bit error in a WAL entry header";
                 let damage = self.damage_at(header.lsn, what);
                 self.hand_over_entries(std::iter::once(entry), header, commit, sink);
                 sink.noticed(damage);
@@ -468,9 +467,9 @@ impl OldWal {
                 Some(entry) if entry.body(commit).is_some() => {}
                 Some(entry) => match mended_body(&entry, commit) {
                     Some(body) => {
-                        // Of metadata nobody reads the place again.
+                        // The location is a dummy, because metadata is never read back by position.
                         sink.entry(&entry, &body, 0, 0);
-                        let what = "metadata have a wrong bit, which their checksum tells";
+                        let what = "corrected a single-bit error in a metadata entry";
                         sink.noticed(Corrupt {
                             what: what.to_owned(),
                             ..damage_of(&entry, &damage)
@@ -483,12 +482,12 @@ impl OldWal {
     }
 }
 
-/// What is said of an entry whose body does not hold.
+/// Describes an entry whose body is corrupt.
 fn damage_of(entry: &EntryHeader, commit: &Corrupt) -> Corrupt {
     let what = match entry.kind {
-        EntryKind::Metadata => "metadata that had been durable is damaged".into(),
+        EntryKind::Metadata => "a previously durable metadata entry is corrupt".into(),
         _ => format!(
-            "records {}..{} of {} that had been durable are damaged",
+            "previously durable records {}..{} of {} are corrupt",
             entry.base, entry.end, entry.tp
         ),
     };
@@ -520,7 +519,7 @@ impl Walk {
         self.scanned.end_lsn = lsn;
     }
 
-    /// A commit that holds.
+    /// Advances past a valid batch.
     fn pass(&mut self, header: &CommitHeader, sum: u32, has_content: bool) {
         self.scanned.commits += 1;
         self.scanned.checkpoint = self.scanned.checkpoint.max(header.checkpoint);
@@ -540,14 +539,14 @@ impl Walk {
         } else if self.content_end > self.proven_lsn {
             scanned.unproven_lsn = Some(proven_lsn);
         } else {
-            // Commits that hold nothing need not be there tomorrow.
+            // Exclude trailing empty batches: they are not proven durable and may be missing at the next startup.
             scanned.end_lsn = scanned.end_lsn.min(proven_lsn);
         }
         scanned
     }
 }
 
-/// Whether there is anything in the commit that the next start does not know from elsewhere.
+/// Returns whether the batch has any entry other than seals, which the next recovery gets from other sources.
 fn has_content(header: &CommitHeader, commit: &Bytes) -> bool {
     let mut entries = entry_headers(header, commit).flatten();
     entries.any(|entry| entry.kind != EntryKind::Seal)
@@ -558,7 +557,7 @@ fn is_whole(header: &CommitHeader, commit: &Bytes) -> bool {
         .all(|entry| entry.is_some_and(|entry| entry.body(commit).is_some()))
 }
 
-/// Whether the first commit of the next file follows the one before `lsn` directly.
+/// Returns whether `next`, the first batch of the next file, directly follows the batch before `lsn`.
 fn jumps(next: &CommitHeader, lsn: u64, before: Option<(u64, u32)>) -> bool {
     match before {
         Some((prev_lsn, prev_crc)) => next.prev_lsn == prev_lsn && next.prev_crc == prev_crc,

@@ -1,5 +1,5 @@
-//! Seals: where the WALs of past generations end. They are the first commit of a generation, in a
-//! small file of its own before the ring's first, and durable before anything is served.
+//! Seals, which fix the end LSNs of previous generations' WALs. They form a generation's first WAL batch, in a small
+//! separate file before the ring's first file, and are durable before any request is served.
 #![deny(clippy::indexing_slicing)]
 
 use tailwater_shards::{File, IoClass};
@@ -23,8 +23,8 @@ use crate::wal::format::{EntryHeader, EntryKind, entry_headers};
 fn entry_of(seal: &Seal) -> EntryHeader {
     let partition = i32::from(seal.shard);
     let tp = TopicPartition::new(uuid::Uuid::nil(), partition);
-    let generation = i64::try_from(seal.generation.0).expect("a count of starts");
-    let end = i64::try_from(seal.end_lsn).expect("a position in a stream");
+    let generation = i64::try_from(seal.generation.0).expect("generation fits in i64");
+    let end = i64::try_from(seal.end_lsn).expect("LSN fits in i64");
     EntryHeader::plain(EntryKind::Seal, tp, generation, end)
 }
 
@@ -37,15 +37,15 @@ fn seal_of(entry: &EntryHeader) -> Option<Seal> {
     })
 }
 
-/// Reads the first commit of every generation on shard 0, before any WAL is replayed.
+/// Reads the seals from the first WAL batch of every generation on shard 0, before any WAL is replayed.
 ///
-/// A generation whose first commit is not whole had served nothing, unless it wrote more: then
-/// its seals are lost, and without them nobody can tell where the WALs before it end.
+/// A generation with an incomplete first batch served no requests, unless it wrote more data. In that case its seals
+/// are lost, the ends of earlier WALs are unknown, and recovery fails.
 pub(super) async fn read_seals(
     wals: &mut [OldWal],
     checkpoints: &mut Checkpoints,
 ) -> Result<(), StorageError> {
-    // The newest first: they know where the older ones end, and so which of their copies count.
+    // Newest first: a newer generation's seals determine which tail copies of older WALs are valid.
     for index in (0..wals.len()).rev() {
         if let Some(wal) = wals.get_mut(index) {
             let key = (wal.generation, wal.shard);
@@ -88,14 +88,14 @@ pub(super) async fn read_seals(
             return Err(StorageError::corrupt(
                 path,
                 BLOCK,
-                "the seals of past WALs are damaged",
+                "the batch that records where earlier runs' WALs end is corrupt",
             ));
         }
     }
     Ok(())
 }
 
-/// Whether there is a trace of anything that a generation did after its seals were durable.
+/// Returns whether the generation wrote any checkpoint or WAL batch after its seals were durable.
 async fn has_served(
     wals: &mut [OldWal],
     checkpoints: &Checkpoints,
@@ -115,7 +115,7 @@ async fn has_served(
     false
 }
 
-/// Writes the seals, durably, and tells where shard 0's stream goes on.
+/// Durably writes the seals, and returns the position at which shard 0's WAL continues.
 pub(super) async fn seal_past(
     config: &StorageConfig,
     root: &Root,
@@ -157,7 +157,7 @@ pub(super) async fn seal_past(
     handle
         .write_durable(IoClass::Commit, BLOCK, &built.buf)
         .await
-        .map_err(StorageError::io("cannot write the seals in", &file.path))?;
+        .map_err(StorageError::io("cannot write the WAL seals to", &file.path))?;
     held.past.push(handle);
     let end = plan.length as u64;
     Ok(StreamStart {

@@ -1,5 +1,4 @@
-//! What recovery hands to the shards, and what the shards tell each other while the past is
-//! cleared away.
+//! The state that recovery hands to each shard, and the cross-shard coordination for removing previous generations.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,7 +15,7 @@ use crate::wal::StreamStart;
 use crate::wal::file::WalName;
 use crate::wal::staging::StagingPlace;
 
-/// A WAL file of the past, for a shard that reads runs from it.
+/// Description of a previous generation's WAL file, for shards that read extents from it.
 #[derive(Debug, Clone)]
 pub(crate) struct OldFileInfo {
     pub(crate) name: WalName,
@@ -24,14 +23,14 @@ pub(crate) struct OldFileInfo {
     pub(crate) start_lsn: u64,
 }
 
-/// Counts the shards through the two steps that only all of them together can finish.
+/// Tracks the two startup milestones that all shards must reach.
 pub(crate) struct Handoff {
     shards: u16,
     started: AtomicU16,
-    /// Every shard has a WAL file of its own, locked.
+    /// Triggered when every shard has created and locked its own WAL file.
     pub(crate) all_started: Shutdown,
     retired: AtomicU16,
-    /// No shard needs anything of past generations any more.
+    /// Triggered when no shard needs files of previous generations.
     pub(crate) all_retired: Shutdown,
 }
 
@@ -63,24 +62,24 @@ impl Handoff {
     }
 }
 
-/// What a shard starts with. Made on shard 0, sent to its shard, used there once.
+/// The recovered state of one shard. Built on shard 0 and consumed by the owning shard.
 pub struct ShardSeed {
     pub(crate) generation: Generation,
     pub(crate) cluster_id: Uuid,
     pub(crate) shard: u16,
     pub(crate) logs: Vec<(TopicPartition, SeedLog)>,
     pub(crate) old_files: Arc<Vec<OldFileInfo>>,
-    /// There are WAL or checkpoint files of past generations to be cleared away.
+    /// Whether WAL or checkpoint files of previous generations remain to be removed.
     pub(crate) has_past: bool,
     pub(crate) stream: StreamStart,
     pub(crate) metadata_next: u64,
-    /// The metadata is known from more than a snapshot of this generation.
+    /// Shard 0 only: the end LSNs of previous generations' WALs, which its checkpoints record until those are retired.
     pub(crate) seals: Vec<Seal>,
-    /// Shard 0: the root file that says that there is a WAL, if the one that is there does not.
+    /// Shard 0 only: the updated root file to store once a WAL exists, if the current one does not record that yet.
     pub(crate) mark: Option<Root>,
-    /// Shard 0: directories of topics and partitions that are no more.
+    /// Shard 0 only: directories of deleted topics and partitions to remove.
     pub(crate) remove: Vec<PathBuf>,
-    /// Where the shard makes its staging ring, if it is to have one.
+    /// Location of the shard's staging ring, if staging is enabled.
     pub(crate) staging: Option<StagingPlace>,
     pub(crate) handoff: Arc<Handoff>,
 }

@@ -1,34 +1,35 @@
-//! What a start decides when something on the disk does not hold. The modules in brackets find the facts.
+//! Recovery's handling of invalid data on disk. The modules in parentheses detect each case.
 //!
-//! | found | verdict | why |
+//! | finding | result | reason |
 //! |---|---|---|
-//! | a commit that nothing says was durable (`scan`) | torn | it was under way when the process ended |
-//! | a commit that a later one, a checkpoint, a seal or the witness says was durable (`scan`) | damaged | it was acknowledged |
-//! | a checkpoint that no commit names (`doubt`) | torn | the WAL has what it would have said |
-//! | a checkpoint that a commit names (`doubt`) | damaged | the WAL has it too, but the disk has failed |
-//! | either, and a WAL file or segment is gone that the checkpoint before needs (`doubt`, `replaced`) | refused | nobody can tell what else it said |
-//! | a log that lacks records, or the checkpoint of its truncation (`replay`) | damaged: out of service | it must not be served with a hole |
-//! | metadata that lack entries (`replay`) | refused | the records of unknown topics would be dropped |
-//! | a WAL file without a beginning, not sealed and needed (`open`) | refused | its commits have no place in the stream |
-//! | unreadable seals, and something was served after them (`seal`) | refused | commits that were cut off would come back |
-//! | files of another node, directory or generation, or no WAL where there was one (`enter`, `open`) | refused | the flags or the mounts are wrong |
+//! | invalid WAL batch that is not proven durable (`scan`) | torn | it was in flight when the process stopped |
+//! | invalid WAL batch proven durable by a later batch, a checkpoint, a seal or the end marker (`scan`) | corrupt | it was acknowledged |
+//! | invalid checkpoint that no WAL batch references (`checkpoint_validation`) | torn | the WAL has its contents |
+//! | invalid checkpoint that a WAL batch references (`checkpoint_validation`) | corrupt | the WAL has its contents, but the disk has failed |
+//! | invalid checkpoint, and a WAL file or segment that the previous checkpoint needs is missing (`checkpoint_validation`, `missing_segments`) | fatal | its other contents cannot be reconstructed |
+//! | log that is missing records or the checkpoint of its truncation (`replay`) | corrupt: partition offline | a log with a hole must not be served |
+//! | missing metadata entries (`replay`) | fatal | records of unknown topics would be deleted |
+//! | needed, unsealed WAL file with an unreadable start (`open`) | fatal | its batches cannot be placed in the LSN sequence |
+//! | unreadable seals of a generation that served requests (`seal`) | fatal | discarded WAL batches would reappear |
+//! | files of another node, directory or generation, or a missing WAL (`dir_lock`, `open`) | fatal | the flags or mounts are wrong |
 //!
-//! Two findings leave a choice, and the functions here make it. docs/guarantees.md names the tests.
+//! The functions in this module decide the two cases that have more than one result. docs/guarantees.md lists the
+//! tests.
 
-/// What becomes of something that does not hold.
+/// Recovery's classification of invalid data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// It was never whole. It is passed over, and nothing is lost.
+    /// The write never completed. It is skipped, and nothing is lost.
     Torn,
-    /// It was whole once. It is named, what can be read of it is used, and the start goes on.
+    /// The data was once valid. Recovery reports it, uses what is readable, and continues.
     Damaged,
-    /// The start ends, and alters nothing.
+    /// Startup fails without modifying anything.
     Refused,
 }
 
 impl Verdict {
-    /// Of the commit at `lsn`. All commits were durable that begin below one of the `proofs`: the LSNs that later
-    /// commits name, checkpoint or witness, and the seal.
+    /// Classifies the invalid batch at `lsn`. Every batch that starts below one of the `proofs` was durable; they are
+    /// the durable LSNs from later batches, from the checkpoint or end marker, and from the seal.
     pub(super) fn of_commit(lsn: u64, proofs: [u64; 3]) -> Self {
         match proofs.iter().any(|durable| *durable > lsn) {
             true => Self::Damaged,
@@ -36,7 +37,8 @@ impl Verdict {
         }
     }
 
-    /// Of a checkpoint: whether a commit names it, and whether files are gone that it may have freed.
+    /// Classifies an invalid checkpoint by whether a WAL batch references it and whether files that it may have freed
+    /// are missing.
     pub(super) fn of_checkpoint(is_named: bool, has_freed: bool) -> Self {
         match (is_named, has_freed) {
             (_, true) => Self::Refused,

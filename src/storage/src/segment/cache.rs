@@ -1,5 +1,5 @@
-//! What a shard keeps of cold reads: pieces of segments, runs read back from the WAL, indexes,
-//! and open files. Bounded by bytes (files by count); the least recently used goes first.
+//! Per-shard LRU cache for cold reads. Holds segment chunks, extents read from the WAL, indexes and open files. Data is
+//! limited by size and files by count.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,24 +14,24 @@ use super::SegmentName;
 use super::index::MemIndex;
 use crate::ids::{Timeline, TopicPartition};
 
-/// Cold reads are of this size, aligned to it.
+/// Size and alignment of cold reads.
 pub(crate) const CHUNK_BYTES: u64 = 256 << 10;
-/// So many are read ahead of a reader at most. Each that was used buys a part of one more; one that was
-/// pushed out unused takes it back to one.
+/// Maximum read-ahead in chunks. Each prefetched chunk that is used adds a fraction of a chunk to the window, and one
+/// that is evicted unused resets it to one chunk.
 const AHEAD_MAX: u64 = 4;
 const AHEAD_PARTS: u64 = 4;
 const FILES_MAX: usize = 128;
-/// What an entry costs beside its bytes.
+/// Memory overhead of a cache entry in bytes.
 const ENTRY_BYTES: usize = 256;
-/// A read of fewer bytes is kept as a copy of just its size: a block at each end and what the
-/// allocator loses around it would weigh more than it does.
+/// Reads smaller than this are copied to an exact-size allocation, because block padding and allocator overhead would
+/// outweigh the data.
 const COPIED_BYTES: usize = 64 << 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Key {
     /// The `n`-th chunk of a segment.
     Chunk(TopicPartition, SegmentName, u64),
-    /// The run with this base offset, from the WAL.
+    /// The WAL extent with this base offset.
     Run(TopicPartition, Timeline, i64),
     /// A complete segment's index.
     Index(TopicPartition, SegmentName),
@@ -46,7 +46,7 @@ enum Value {
 }
 
 impl Value {
-    /// What it takes of memory.
+    /// Returns the entry's memory footprint in bytes.
     fn bytes(&self) -> usize {
         let held = match self {
             Value::Bytes(bytes) if bytes.len() < COPIED_BYTES => bytes.len(),
@@ -61,26 +61,26 @@ impl Value {
 struct Entries {
     values: BTreeMap<Key, (u64, Value)>,
     by_use: BTreeMap<u64, Key>,
-    /// Read ahead, and not used yet.
+    /// Prefetched entries that have not been used yet.
     unused: BTreeSet<Key>,
     bytes: usize,
     tick: u64,
     files: BTreeMap<(TopicPartition, SegmentName), (u64, File)>,
 }
 
-/// The cache of one shard.
+/// The read cache of one shard.
 pub(crate) struct ReadCache {
     state: RefCell<Entries>,
     bytes_max: Cell<usize>,
-    /// How far to read ahead, in parts of a chunk.
+    /// Current read-ahead window, in units of 1/[`AHEAD_PARTS`] of a chunk.
     ahead: Cell<u64>,
-    /// What is being read, each by one task.
+    /// Keys that are being loaded, each by exactly one task.
     loading: RefCell<BTreeSet<Key>>,
-    /// Rings when one of those has ended.
+    /// Notified when a load finishes.
     loaded: Notify,
 }
 
-/// The one that reads what is to be kept under a key, until this is dropped.
+/// Guard that gives its holder the exclusive right to load a key.
 pub(crate) struct Loading<'a> {
     cache: &'a ReadCache,
     key: Key,
@@ -149,8 +149,7 @@ impl ReadCache {
         }
     }
 
-    /// Gives up to half of what it may hold to somebody else, until they give it back with
-    /// [`Self::take_back`].
+    /// Lends up to half of the cache's capacity until [`Self::take_back`] is called. Returns the bytes lent.
     pub(crate) fn lend(&self, bytes: usize) -> usize {
         let lent = bytes.min(self.bytes_max.get() / 2);
         self.bytes_max.set(self.bytes_max.get() - lent);
@@ -162,7 +161,7 @@ impl ReadCache {
         self.bytes_max.set(self.bytes_max.get() + lent);
     }
 
-    /// Bytes under the key, if at least `len` of them are there.
+    /// Returns the cached bytes for `key` if there are at least `len`.
     pub(crate) fn bytes(&self, key: Key, len: usize) -> Option<Bytes> {
         match self.find(key)? {
             Value::Bytes(bytes) if bytes.len() >= len => Some(bytes),
@@ -170,7 +169,7 @@ impl ReadCache {
         }
     }
 
-    /// At least `len` bytes under the key, or the right to read them: nobody else reads them meanwhile.
+    /// Returns at least `len` cached bytes for `key`, or else a guard with the exclusive right to load them.
     pub(crate) async fn bytes_or_load(&self, key: Key, len: usize) -> Result<Bytes, Loading<'_>> {
         loop {
             if let Some(bytes) = self.bytes(key, len) {
@@ -184,12 +183,12 @@ impl ReadCache {
         }
     }
 
-    /// What it holds, without its open files.
+    /// Returns the memory used by cached entries, excluding open files.
     pub(crate) fn held_bytes(&self) -> usize {
         self.state.borrow().bytes
     }
 
-    /// Keeps what was read from a file, and gives it as it is kept.
+    /// Caches bytes read from a file, and returns the cached version.
     pub(crate) fn keep_bytes(&self, key: Key, bytes: Bytes) -> Bytes {
         let kept = match bytes.len() < COPIED_BYTES {
             true => Bytes::copy_from_slice(&bytes),
@@ -210,12 +209,12 @@ impl ReadCache {
         self.insert(Key::Index(tp, name), Value::Index(index));
     }
 
-    /// How many chunks are to be read ahead of a reader.
+    /// Returns the number of chunks to read ahead.
     pub(crate) fn ahead(&self) -> u64 {
         self.ahead.get() / AHEAD_PARTS
     }
 
-    /// What is kept under the key was read ahead.
+    /// Marks the entry for `key` as prefetched.
     pub(crate) fn note_ahead(&self, key: Key) {
         let mut state = self.state.borrow_mut();
         if state.values.contains_key(&key) {
@@ -223,12 +222,12 @@ impl ReadCache {
         }
     }
 
-    /// Whether a read-ahead of this chunk would be for nothing.
+    /// Returns whether `key` is cached or being loaded, so that prefetching it is unnecessary.
     pub(crate) fn has(&self, key: Key) -> bool {
         self.state.borrow().values.contains_key(&key) || self.loading.borrow().contains(&key)
     }
 
-    /// The segment's file, open for reading.
+    /// Returns a read-only handle to the segment's file, opening it if necessary.
     pub(crate) async fn file(
         &self,
         tp: TopicPartition,
@@ -265,7 +264,7 @@ impl ReadCache {
         Ok(file)
     }
 
-    /// Closes the files of what is deleted: a whole log, or one segment of it.
+    /// Closes the cached file handles of a deleted segment, or of the whole log if `name` is `None`.
     pub(crate) fn forget(&self, tp: TopicPartition, name: Option<SegmentName>) {
         let mut state = self.state.borrow_mut();
         state
@@ -303,7 +302,7 @@ mod tests {
                 cache.keep_bytes(run(base), chunk());
                 cache.note_ahead(run(base));
                 assert!(cache.bytes(run(base), 1).is_some());
-                assert!(cache.bytes(run(base), 1).is_some(), "it counts once");
+                assert!(cache.bytes(run(base), 1).is_some(), "a repeated hit must not grow the window");
                 assert_eq!(cache.ahead(), ((base as u64 + 1) / 4 + 1).min(AHEAD_MAX));
             }
             cache.keep_bytes(run(20), chunk());
@@ -311,7 +310,7 @@ mod tests {
             for base in 21..40 {
                 cache.keep_bytes(run(base), chunk());
             }
-            assert_eq!(cache.ahead(), 1, "it was pushed out by others");
+            assert_eq!(cache.ahead(), 1, "evicting an unused chunk must reset the window");
             assert!(cache.state.borrow().unused.is_empty());
         });
     }
@@ -320,20 +319,20 @@ mod tests {
     fn a_small_read_keeps_no_blocks_around_it_and_costs_its_entry() {
         Simulation::new(1).run(async {
             let cache = ReadCache::new(1 << 20);
-            // As many small runs as there are, each read with the blocks that it lies in.
+            // Many small extents, each read together with its surrounding blocks.
             for base in 0..10_000 {
                 let read = DmaBuf::zeroed(8192).freeze().bytes().slice(4000..4170);
                 let kept = cache.keep_bytes(run(base), read.clone());
                 assert_eq!(kept, read);
                 let alone = kept.as_ptr() != read.as_ptr();
-                assert!(alone, "it keeps {:?}", allocation_of(&kept));
+                assert!(alone, "small read was not copied: retains {:?}", allocation_of(&kept));
                 assert!(cache.held_bytes() <= 1 << 20);
             }
             let held = cache.state.borrow().values.len();
             assert_eq!(held, (1 << 20) / (170 + ENTRY_BYTES));
             let large = DmaBuf::zeroed(COPIED_BYTES).freeze().bytes();
             let kept = cache.keep_bytes(run(-1), large.clone());
-            assert_eq!(kept.as_ptr(), large.as_ptr(), "no copy of what is large");
+            assert_eq!(kept.as_ptr(), large.as_ptr(), "large reads must not be copied");
             cache.clear();
             cache.keep_bytes(run(-1), large);
             assert_eq!(cache.held_bytes(), footprint(COPIED_BYTES) + ENTRY_BYTES);

@@ -1,12 +1,12 @@
-//! A segment's sparse index: where a batch begins, by offset and by time.
+//! Sparse offset and time index of a segment.
 //!
-//! Every few KiB one entry, for the batch that begins there, with the largest timestamp of all
-//! batches before it. In memory while the segment is written; in a file once it is complete.
-//! Whatever is missing or damaged is rebuilt from the segment.
+//! There is one entry every few KiB, with the position of a batch and the largest timestamp of all earlier batches. The
+//! index is in memory while the segment is written, and in a file once the segment is complete. A missing or corrupt
+//! index is rebuilt from the segment.
 //!
-//! Kafka's checksum of a batch leaves its offset out. Where batches follow each other without a gap
-//! each tells the next one's; cleaning leaves gaps, so the index of what it made has a checksum for
-//! each piece of the file.
+//! Kafka's batch CRC does not cover the base offset. In a contiguous log each batch validates the offset of the next,
+//! but compaction leaves gaps. The index of a compacted segment therefore also has a checksum for each chunk of the
+//! file.
 
 use std::path::Path;
 
@@ -21,19 +21,19 @@ use crate::file_header::{FileHeader, Kind};
 use crate::ids::Generation;
 
 const INTERVAL_BYTES: u64 = 8 << 10;
-/// 64 KiB of memory for one segment; beyond, every second entry goes and the interval doubles.
+/// Limits the index to 64 KiB per segment. When it is exceeded, every second entry is dropped and the interval doubles.
 const ENTRIES_MAX: usize = 4096;
 const ENTRY_BYTES: usize = 16;
 
-/// What is said of a chunk that is not as cleaning has written it.
-pub(crate) const CHANGED_CHUNK: &str = "a cleaned segment has another checksum here";
+/// Error message for a chunk of a compacted segment that fails its checksum.
+pub(crate) const CHANGED_CHUNK: &str = "checksum mismatch in compacted segment";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct IndexEntry {
-    /// The batch's base offset less the segment's.
+    /// The batch's base offset relative to the segment's base offset.
     pub(crate) relative: u32,
     pub(crate) position: u32,
-    /// The largest timestamp of all batches before.
+    /// The largest timestamp of all earlier batches.
     pub(crate) max_before: i64,
 }
 
@@ -42,7 +42,7 @@ pub(crate) struct MemIndex {
     entries: Vec<IndexEntry>,
     interval: u64,
     max_timestamp: i64,
-    /// The checksum of each chunk, of a cleaned segment.
+    /// Checksum of each chunk. Only compacted segments have them.
     sums: Vec<u32>,
 }
 
@@ -58,7 +58,7 @@ impl Default for MemIndex {
 }
 
 impl MemIndex {
-    /// A batch begins at `position`. Batches are noted in their order.
+    /// Registers the batch at `position`. Batches must be registered in order.
     pub(crate) fn note(&mut self, relative: i64, position: u64, max_timestamp: i64) {
         let due = self
             .entries
@@ -85,13 +85,13 @@ impl MemIndex {
         self.max_timestamp = self.max_timestamp.max(max_timestamp);
     }
 
-    /// The next chunk of a cleaned segment is written.
+    /// Records the checksum of the next chunk of a compacted segment.
     pub(crate) fn note_chunk(&mut self, bytes: &[u8]) {
         self.sums.push(crc(bytes));
     }
 
-    /// Where the first chunk begins that is not as cleaning has written it. `bytes` begin with a chunk,
-    /// at `from`, and end with one.
+    /// Returns the position of the first chunk that fails its checksum. `bytes` must be whole chunks that start at file
+    /// position `from`.
     pub(crate) fn changed_chunk(&self, from: u64, bytes: &[u8]) -> Option<u64> {
         let begins = (from..).step_by(CHUNK_BYTES as usize);
         let mut chunks = begins.zip(bytes.chunks(CHUNK_BYTES as usize));
@@ -102,8 +102,7 @@ impl MemIndex {
         chunks.find(is_changed).map(|(begin, _)| begin)
     }
 
-    /// The last entry at or before the offset. `None`: what lies before the first entry is not
-    /// indexed.
+    /// Returns the last entry at or before the relative offset, or `None` if the offset precedes the first entry.
     pub(crate) fn at_offset(&self, relative: i64) -> Option<IndexEntry> {
         let after = self
             .entries
@@ -114,7 +113,7 @@ impl MemIndex {
             .copied()
     }
 
-    /// The last entry before which every batch is older than the timestamp.
+    /// Returns the last entry before which every batch is older than `timestamp`.
     pub(crate) fn before_timestamp(&self, timestamp: i64) -> Option<IndexEntry> {
         let timestamp = planted::twist(Planted::TimeIndexOffByOne, timestamp, |at| {
             at.saturating_add(1)
@@ -128,7 +127,7 @@ impl MemIndex {
             .copied()
     }
 
-    /// Whether it reaches back to the segment's beginning.
+    /// Returns whether the index covers the segment from its start.
     pub(crate) fn is_whole(&self) -> bool {
         self.entries
             .first()
@@ -143,7 +142,7 @@ impl MemIndex {
         self.entries.capacity() * size_of::<IndexEntry>() + self.sums.capacity() * 4 + 96
     }
 
-    /// The file of a complete segment's index.
+    /// Encodes the index file of a complete segment.
     pub(crate) fn encode(
         &self,
         cluster_id: Uuid,
@@ -164,9 +163,9 @@ impl MemIndex {
         body.u64(segment_len);
         body.i64(self.max_timestamp);
         body.u64(self.interval);
-        body.u32(u32::try_from(self.entries.len()).expect("bounded"));
+        body.u32(u32::try_from(self.entries.len()).expect("count is bounded"));
         body.u32(crc(&entries.0));
-        body.u32(u32::try_from(self.sums.len()).expect("a segment has fewer chunks"));
+        body.u32(u32::try_from(self.sums.len()).expect("chunk count fits in u32"));
         body.u32(crc(&sums.0));
         let lists = [entries.0, sums.0].concat();
         let mut buf = DmaBuf::zeroed(blocks(BLOCK_BYTES + lists.len()));
@@ -181,7 +180,7 @@ impl MemIndex {
         buf.freeze()
     }
 
-    /// Reads an index file of the segment with this base and length; `None` for anything else.
+    /// Decodes an index file. Returns `None` unless it is valid and matches this base offset and segment length.
     pub(crate) fn decode(bytes: &Bytes, base: i64, segment_len: u64) -> Option<Self> {
         let header =
             FileHeader::decode(Kind::Index, std::path::Path::new(""), bytes.as_ref()).ok()?;
@@ -193,7 +192,7 @@ impl MemIndex {
         let interval = r.u62()?.max(1);
         let count = usize::try_from(r.u32()?).ok()?;
         let sum = r.u32()?;
-        // An index from before there were any ends here.
+        // Index files that predate chunk checksums end here.
         let chunks = usize::try_from(r.u32().unwrap_or(0)).ok()?;
         let sum_of_sums = r.u32().unwrap_or(0);
         let (entries, rest) = bytes
@@ -226,7 +225,7 @@ impl MemIndex {
         })
     }
 
-    /// Reads the index file at `path`; `None` if it is missing, damaged or of another segment.
+    /// Reads the index file at `path`. Returns `None` if it is missing, corrupt or belongs to another segment.
     pub(crate) async fn read(
         path: &Path,
         class: IoClass,
@@ -265,7 +264,7 @@ mod tests {
             assert!(i64::from(entry.relative) <= offset);
             assert!(
                 offset - i64::from(entry.relative) <= 3 * 10,
-                "no more than an interval"
+                "entry must be within one index interval"
             );
         }
         for time in 100..1100 {

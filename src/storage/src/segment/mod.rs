@@ -1,5 +1,5 @@
-//! Segments: where a log's bytes are once they are written behind. Files hold batches byte for
-//! byte and nothing else, under Kafka's names, so that Kafka's own tools read them.
+//! Segments, which hold a log's data once it is flushed from the WAL. Segment files contain only record batches and use
+//! Kafka's file names, so that Kafka's tools can read them.
 
 pub(crate) mod cache;
 pub(crate) mod index;
@@ -11,26 +11,26 @@ use std::rc::Rc;
 use self::index::MemIndex;
 use crate::ids::{Timeline, TopicPartition};
 
-/// A segment's file among those of its partition: each cleaning gives what it made of a segment a
-/// version of its own, so that no file is ever written anew while it is read.
+/// Identifies a segment file within a partition. Each compaction gives its output a new version, so a file is never
+/// rewritten while it is being read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SegmentName {
     pub(crate) base: i64,
-    /// That in which it was begun, or cut.
+    /// The timeline in which the segment was created or truncated.
     pub(crate) timeline: Timeline,
-    /// 0 as appended.
+    /// Number of times the segment was compacted; 0 for the original.
     pub(crate) version: u32,
 }
 
 impl SegmentName {
-    /// Whether a batch with this offset may come where `next` is the least that can: cleaning leaves
-    /// gaps, and never changes the order. So has the source of a copy, up to `gaps_upto`.
+    /// Returns whether a batch may start at `base_offset` when `next` is the expected offset. Offsets never decrease.
+    /// Gaps are allowed in compacted segments, and in a follower's log up to `gaps_upto`.
     pub(crate) fn follows(self, next: i64, base_offset: i64, gaps_upto: i64) -> bool {
         let may_skip = self.version > 0 || base_offset <= gaps_upto;
         base_offset == next || (base_offset > next && may_skip)
     }
 
-    /// Reads a file's name; `None` for one that is no segment's.
+    /// Parses a file name. Returns `None` if it is not the name of a segment or one of its indexes.
     pub(crate) fn parse(name: &str) -> Option<Self> {
         let stem = name
             .strip_suffix(".log")
@@ -46,7 +46,7 @@ impl SegmentName {
         (parsed.stem() == stem).then_some(parsed)
     }
 
-    /// Kafka takes the base offset from what is before the first point.
+    /// Returns the file name without its extension. The base offset comes before the first dot, where Kafka expects it.
     pub(crate) fn stem(self) -> String {
         let mut stem = format!("{:020}", self.base);
         if self.version > 0 {
@@ -59,7 +59,7 @@ impl SegmentName {
     }
 }
 
-/// Held by whoever reads a segment's file: as long as somebody does, it is not removed.
+/// Reference count held by readers of a segment file, which delays the file's deletion.
 pub(crate) type Lease = Rc<()>;
 
 /// One segment of a log.
@@ -67,23 +67,24 @@ pub(crate) type Lease = Rc<()>;
 pub(crate) struct Segment {
     pub(crate) base: i64,
     pub(crate) timeline: Timeline,
-    /// When it began, no transaction was open below this offset. 0 where nobody has said more.
+    /// When the segment was created, no transaction was open below this offset. 0 if unknown.
     pub(crate) stable_end: i64,
-    /// How often it was cleaned.
+    /// Number of times the segment was compacted.
     pub(crate) version: u32,
     pub(crate) lease: Lease,
-    /// Bytes appended to it, wherever they are.
+    /// Total bytes appended, including unflushed ones.
     pub(crate) len: u64,
     pub(crate) max_timestamp: i64,
-    /// When its first batch was appended, Unix ms.
+    /// Append time of the first batch, in Unix milliseconds.
     pub(crate) created_ms: i64,
-    /// When its last batch was appended, Unix ms. Kept over a restart where no record has a time.
+    /// Append time of the last batch, in Unix milliseconds. Persisted only if no record has a timestamp.
     pub(crate) modified_ms: i64,
-    /// Nothing is appended to it any more.
+    /// Whether the segment has been rolled and accepts no more appends.
     pub(crate) closed: bool,
-    /// How many bytes of the file are durable: whole blocks, or all of a complete one.
+    /// Durable bytes in the file: a whole number of blocks, or the full length once the segment is complete.
     pub(crate) durable_len: u64,
-    /// The index of what was appended by this process; the file has it once complete.
+    /// In-memory index of the batches appended by this process. Replaced by the index file once the segment is
+    /// complete.
     pub(crate) index: Option<Rc<std::cell::RefCell<MemIndex>>>,
 }
 
@@ -113,8 +114,8 @@ impl Segment {
         }
     }
 
-    /// How new it is, as retention and compaction see it: the time of its newest record or, if no
-    /// record has one, that of its last append. Kafka takes the file's.
+    /// Returns the timestamp that retention and compaction use: the largest record timestamp or, if no record has one,
+    /// the time of the last append. Kafka falls back to the file's modification time.
     pub(crate) fn newest_ms(&self) -> i64 {
         if self.max_timestamp >= 0 {
             self.max_timestamp
@@ -123,7 +124,7 @@ impl Segment {
         }
     }
 
-    /// Its file holds all of it, durably.
+    /// Returns whether the segment is closed and entirely durable in its file.
     pub(crate) fn is_complete(&self) -> bool {
         self.closed && self.durable_len == self.len
     }
@@ -138,7 +139,7 @@ pub(crate) fn index_path(data_dir: &Path, tp: TopicPartition, name: SegmentName)
         .join(format!("{}.index", name.stem()))
 }
 
-/// Where the aborted transactions of a segment are, if there are any.
+/// Returns the path of a segment's transaction index, which exists only if it has aborted transactions.
 pub(crate) fn aborted_path(data_dir: &Path, tp: TopicPartition, name: SegmentName) -> PathBuf {
     tp.directory(data_dir)
         .join(format!("{}.aborted", name.stem()))
@@ -162,7 +163,7 @@ mod tests {
                 let file = format!("{}.{kind}", name.stem());
                 assert_eq!(SegmentName::parse(&file), Some(name));
                 let before_first_point = file.split('.').next().unwrap();
-                assert_eq!(before_first_point.parse(), Ok(base), "as Kafka reads it");
+                assert_eq!(before_first_point.parse(), Ok(base), "Kafka must be able to parse the base offset");
             }
         }
         for foreign in ["1.log", "00000000000000000017.0.log", "x.index", "lock"] {

@@ -1,7 +1,7 @@
-//! Write-behind of one log: durable bytes of its tail go to its segments' files, in whole blocks
-//! and large writes. A closed segment is completed: its last block is written padded, the file
-//! cut to its exact length, its index written. No block is ever written twice with acknowledged
-//! bytes in it.
+//! Flushes one log's durable WAL data to its segment files, in large writes of whole blocks.
+//!
+//! A closed segment is completed by writing its last block padded, truncating the file to its exact length and writing
+//! its index. A block that contains acknowledged data is never written twice.
 
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -19,21 +19,22 @@ use crate::log::{Log, Run, WriteBehind};
 use crate::steps::Step;
 use crate::storage::Shared;
 
-/// So much is synced at once while there is time: commits of the log wait for the file system's while it is.
+/// Bytes written between fsyncs when the flush is not urgent. Kept small because WAL writes wait for the file system's
+/// journal commit during an fsync.
 const SYNC_BYTES: u64 = 1 << 20;
-/// Space is reserved in steps of at most this.
+/// Maximum size of one preallocation.
 const PREALLOCATE_BYTES: u64 = 16 << 20;
-/// Deletion cuts a file shorter by this much at a time: with `discard` among the mount options each cut
-/// holds the file system's journal until the device has let go of its blocks.
+/// Bytes truncated per step when deleting a file. With the `discard` mount option, each truncation blocks the file
+/// system journal until the device has discarded the blocks.
 const SHORTEN_BYTES: u64 = 4 << 20;
 
-/// How often a directory that vanishes while it is made is made again.
+/// Number of retries for creating a directory whose parent is removed concurrently.
 const CREATE_AGAIN: u32 = 16;
 
 const LOCK_RETRY: Duration = Duration::from_millis(20);
 
-/// Writes the whole durable blocks that the log has now, and the rest of closed segments. What comes
-/// meanwhile is left for another time: each write has a sync of its own. Returns the bytes written.
+/// Flushes the log's currently durable whole blocks and the remainder of its closed segments. Data that arrives
+/// meanwhile is left for a later call, because every flush costs an fsync. Returns the bytes written.
 pub(crate) async fn write_behind(shared: &Rc<Shared>, log: &Log) -> Result<u64, StorageError> {
     let mut written = 0;
     while let Some(next) = log.next_write_behind() {
@@ -62,7 +63,7 @@ async fn write_segment(
     if !next.completes {
         let ahead = (next.upto / PREALLOCATE_BYTES + 1) * PREALLOCATE_BYTES;
         let step = ahead.min(next.segment_bytes_max).next_multiple_of(BLOCK);
-        // Only a hint: without it the file grows write by write.
+        // Preallocation is only an optimization; without it the file grows with each write.
         let small = next.from == 0 && next.upto < PREALLOCATE_BYTES / 16;
         let due = next.from == 0 || next.from / PREALLOCATE_BYTES != next.upto / PREALLOCATE_BYTES;
         let more = step.saturating_sub(next.upto);
@@ -81,7 +82,7 @@ async fn write_segment(
         }
         file.truncate(exact)
             .await
-            .map_err(StorageError::io("cannot cut", &path))?;
+            .map_err(StorageError::io("cannot truncate", &path))?;
     }
     sync(&file, &path).await?;
     file.close().await;
@@ -93,7 +94,7 @@ async fn write_segment(
     Ok(next.upto - next.from)
 }
 
-/// Writes the piece's bytes, in steps. `false`: the log was trimmed or dropped meanwhile.
+/// Writes the range in paced steps. Returns `false` if the log was trimmed or dropped concurrently.
 async fn write_steps(
     shared: &Shared,
     log: &Log,
@@ -113,7 +114,7 @@ async fn write_steps(
             .map_err(StorageError::io("cannot write", path))?;
         step.rest().await;
         at = end;
-        // The last part is synced with the rest of the file.
+        // The last part is covered by the caller's final fsync.
         if step != Step::URGENT && at - synced >= SYNC_BYTES && next.upto - at >= SYNC_BYTES {
             sync(file, path).await?;
             synced = at;
@@ -130,8 +131,8 @@ async fn sync(file: &File, path: &Path) -> Result<(), StorageError> {
     synced.map_err(StorageError::unsynced(path))
 }
 
-/// A segment that was written to is not there: its log is out of service, unless it was dropped, or
-/// the segment has gone with its records: a process before this one had removed it.
+/// Handles a missing file of a partly flushed segment. Takes the log offline, unless the log was dropped or the segment
+/// is below the log start offset and an earlier process deleted it.
 async fn gone(
     shared: &Shared,
     log: &Log,
@@ -150,32 +151,32 @@ async fn gone(
     let damage = Corrupt {
         file: path,
         position,
-        what: "a segment that was written to is gone".to_owned(),
+        what: "file of a partly flushed segment is missing".to_owned(),
     };
     log.take_out_of_service(damage.clone());
     Err(StorageError::OutOfService(damage))
 }
 
-/// What a process before this one had written and no checkpoint counts is cut off before it is
-/// written again. If its sync had failed, no later one covers that the file had grown: written over
-/// in place, durable bytes could lie beyond the file's durable end.
+/// Truncates data that an earlier process wrote but no checkpoint covers, before it is rewritten. If that process's
+/// fsync failed, no later fsync persists the file's growth, so data overwritten in place could end up beyond the
+/// durable file size.
 async fn cut_remains(file: &File, path: &Path, from: u64) -> Result<(), StorageError> {
     let size = file
         .size()
         .await
-        .map_err(StorageError::io("cannot look at", path))?;
+        .map_err(StorageError::io("cannot stat", path))?;
     if size > from {
         file.truncate(from)
             .await
-            .map_err(StorageError::io("cannot cut", path))?;
+            .map_err(StorageError::io("cannot truncate", path))?;
     }
     Ok(())
 }
 
-/// The bytes `at..end` of the segment from the tail's runs, padded to a block. `None` if the log
-/// was trimmed or dropped meanwhile.
+/// Collects the segment's bytes `at..end` from the tail's extents, padded to a block. Returns `None` if the log was
+/// trimmed or dropped concurrently.
 async fn collect(log: &Log, base: i64, at: u64, end: u64) -> Result<Option<DmaBuf>, StorageError> {
-    let len = usize::try_from(end - at).expect("bounded by a write's length");
+    let len = usize::try_from(end - at).expect("length is bounded by the write size");
     let (mut pieces, mut filled) = (Vec::new(), 0);
     while filled < len {
         let position = at + filled as u64;
@@ -188,7 +189,7 @@ async fn collect(log: &Log, base: i64, at: u64, end: u64) -> Result<Option<DmaBu
             }
             continue;
         };
-        let skip = usize::try_from(position - run.span.position).expect("inside a run");
+        let skip = usize::try_from(position - run.span.position).expect("position is inside the extent");
         let take = (mem.len() - skip).min(len - filled);
         pieces.push(mem.slice(skip..skip + take));
         filled += take;
@@ -197,7 +198,7 @@ async fn collect(log: &Log, base: i64, at: u64, end: u64) -> Result<Option<DmaBu
     Ok(Some(DmaBuf::gathered(blocks(len), 0, pieces)))
 }
 
-/// A run's bytes, from memory or the WAL. `None`: it has moved, look again.
+/// Returns an extent's bytes from memory or the WAL, or `None` if it has moved and must be looked up again.
 pub(crate) async fn run_bytes(log: &Log, run: &Run) -> Result<Option<Bytes>, StorageError> {
     if let Some(mem) = &run.mem {
         return Ok(Some(mem.clone()));
@@ -207,18 +208,18 @@ pub(crate) async fn run_bytes(log: &Log, run: &Run) -> Result<Option<Bytes>, Sto
         Err(crate::error::ReadError::Corrupt(damage)) => Err(StorageError::OutOfService(damage)),
         Err(_) if log.is_dropped() => Ok(None),
         Err(error) => Err(StorageError::Io {
-            doing: "cannot read a run for its segment:",
+            doing: "cannot read unflushed records from",
             path: run.place.file.path.clone(),
             source: std::io::Error::other(error.to_string()),
         }),
     }
 }
 
-/// Opens a segment's file for writing, or makes it if it is `fresh`, and locks it.
+/// Opens and locks a segment file for writing. With `fresh`, creates the file if it is missing.
 pub(crate) async fn open(shared: &Shared, path: &Path, fresh: bool) -> Result<File, StorageError> {
     let parent = path
         .parent()
-        .expect("a segment lies in its partition's directory");
+        .expect("file is in a partition directory");
     let file = match File::open(path, OpenOptions::WRITE).await {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound && fresh => {
             create_all(parent)
@@ -231,14 +232,14 @@ pub(crate) async fn open(shared: &Shared, path: &Path, fresh: bool) -> Result<Fi
     let file = file.map_err(StorageError::io("cannot open", path))?;
     lock(shared, &file, path).await?;
     if fresh && !planted::is(Planted::SegmentDirectoryNotSynced) {
-        // Also when the file is there: who made it may have been killed before this.
+        // Sync even if the file already existed, because its creator may have been killed before doing so.
         sync_upwards(parent, &shared.config.data_dir).await?;
     }
     Ok(file)
 }
 
-/// Makes a partition's directory. With a partition that was dropped, the topic's directory may go
-/// between the making of the two; so often in a row it cannot be a partition that was dropped.
+/// Creates a partition's directory. Retries a limited number of times, because dropping another partition can remove
+/// the topic directory between the two `mkdir` calls.
 pub(crate) async fn create_all(directory: &Path) -> std::io::Result<()> {
     let mut tries = 0;
     loop {
@@ -251,8 +252,8 @@ pub(crate) async fn create_all(directory: &Path) -> std::io::Result<()> {
     }
 }
 
-/// A segment's file is locked while it is written. A killed process's writes keep their lock until
-/// they have landed: a padded last block that landed later would lie over what was appended since.
+/// Locks a segment file for writing. A killed process holds its lock until its in-flight writes complete; without the
+/// lock, a late write of a padded last block could overwrite newer data.
 async fn lock(shared: &Shared, file: &File, path: &Path) -> Result<(), StorageError> {
     let until = now() + Duration::from_millis(shared.config.lock_wait_ms);
     while !file
@@ -267,7 +268,7 @@ async fn lock(shared: &Shared, file: &File, path: &Path) -> Result<(), StorageEr
     Ok(())
 }
 
-/// Makes the names from `from` up to the data directory durable.
+/// Fsyncs every directory from `from` up to the data directory.
 pub(crate) async fn sync_upwards(from: &Path, data_dir: &Path) -> Result<(), StorageError> {
     for path in from.ancestors() {
         dir::sync(path)
@@ -280,9 +281,9 @@ pub(crate) async fn sync_upwards(from: &Path, data_dir: &Path) -> Result<(), Sto
     Ok(())
 }
 
-/// Writes the index of a segment that is complete, if memory has all of it. It is durable before
-/// the segment counts as complete: an index of a complete segment is missing, and then rebuilt
-/// when it is needed, or whole.
+/// Writes the index of a completed segment, if the in-memory index covers all of it. The index is durable before the
+/// segment is marked complete, so a complete segment's index is either whole or missing, and a missing one is rebuilt
+/// on demand.
 async fn write_index(shared: &Shared, log: &Log, next: &WriteBehind) -> Result<(), StorageError> {
     let Some(index) = &next.index else {
         return Ok(());
@@ -304,14 +305,14 @@ async fn write_index(shared: &Shared, log: &Log, next: &WriteBehind) -> Result<(
         .map_err(StorageError::io("cannot write", &path))
 }
 
-/// Writes a file of one write durably, in place of what it held.
+/// Durably replaces a file's contents with a single write.
 pub(crate) async fn write_small(
     path: &Path,
     buf: &SharedBuf,
     class: IoClass,
 ) -> std::io::Result<()> {
     let file = File::open_or_create(path).await?;
-    // For the reason of `cut_remains`.
+    // Truncate first, for the reason given at `cut_remains`.
     if file.size().await? > 0 {
         file.truncate(0).await?;
     }
@@ -320,11 +321,11 @@ pub(crate) async fn write_small(
     Ok(())
 }
 
-/// An earlier start may have ended while it wrote this index.
+/// Removes an index file that an earlier process may have left half written.
 async fn remove_torn_index(path: &Path) -> Result<(), StorageError> {
     match dir::remove_file(path).await {
         Ok(()) => {
-            let parent = path.parent().expect("it is in a partition's directory");
+            let parent = path.parent().expect("file is in a partition directory");
             dir::sync(parent)
                 .await
                 .map_err(StorageError::io("cannot sync", parent))
@@ -334,7 +335,7 @@ async fn remove_torn_index(path: &Path) -> Result<(), StorageError> {
     }
 }
 
-/// Removes a segment's files, the log step by step.
+/// Deletes a segment's files, shrinking the log file incrementally first.
 pub(crate) async fn remove_segment(
     shared: &Shared,
     log: &Log,
@@ -360,7 +361,7 @@ pub(crate) async fn remove_segment(
     Ok(())
 }
 
-/// Cuts a file that is to be removed shorter and shorter. What fails here, the removal does.
+/// Shrinks a file in steps before its deletion. Errors are ignored, because the deletion frees the rest.
 pub(crate) async fn shorten(path: &Path) {
     let Ok(file) = File::open(path, OpenOptions::WRITE).await else {
         return;
@@ -372,7 +373,7 @@ pub(crate) async fn shorten(path: &Path) {
             if file.truncate(size).await.is_err() {
                 break;
             }
-            // As much of the time is for others: a WAL file that is being made waits for the journal.
+            // Pause for as long as the truncation took, because WAL file creation also needs the file system journal.
             sleep(now() - began).await;
         }
     }
@@ -395,7 +396,7 @@ mod tests {
             sim.run(async move {
                 let buf = DmaBuf::gathered(8192, 0, [&[7; 8192][..]]).freeze();
                 let write = || write_small(path, &buf, IoClass::WriteBehind);
-                write().await.expect_err("its sync fails");
+                write().await.expect_err("the first fsync must fail");
                 write().await.expect("written");
                 dir::sync(Path::new("/")).await.expect("synced");
             });

@@ -1,13 +1,11 @@
-//! The tail cache: the records of commits, kept after they are durable for consumers who keep up.
+//! The tail cache: keeps the records of recent WAL batches in memory for caught-up consumers.
 //!
-//! A large commit's own buffer is kept. Of a small one just the records are, copied to a chunk that
-//! many commits share: its buffer is aligned, and weighs two to three times what it holds, which is
-//! a block for a single record of a hundred bytes.
+//! A large WAL batch keeps its own buffer. The records of a small one are copied to a shared chunk, because its aligned
+//! buffer costs two to three times its size, and that size is a whole block even for one 100-byte record.
 //!
-//! Memory is counted as it is taken: by buffer and by chunk, since a slice of one keeps all of it,
-//! and what is remembered of each commit and run. Above the bound the oldest commits' slices are
-//! taken from their logs, which then read those runs from the WAL or the segment. Slices that
-//! readers hold stay theirs.
+//! Memory is accounted per buffer and per chunk, since any slice keeps the whole allocation alive, plus the bookkeeping
+//! for each batch and extent. Above the limit, the oldest batches are evicted, and their logs read those extents from
+//! the WAL or the segment instead. Slices held by readers stay valid.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -22,47 +20,47 @@ use super::format::{ENTRY_HEADER_BYTES, EntryHeader};
 use super::tenant::{Run, Tenant};
 use crate::deque::PagedDeque;
 
-/// What small commits are copied to, unless that were too large a part of the cache.
+/// Size of the shared chunks for small WAL batches, unless the cache is too small for it.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// A chunk is at most this part of the cache, as a divisor; in whole blocks.
+/// A chunk is at most the cache size divided by this, rounded down to whole blocks.
 const CHUNK_DIVISOR: usize = 12;
 
-/// What is remembered of a commit and of each of its runs, in queues that are half empty if short.
+/// Bookkeeping bytes per WAL batch. This and the cost per extent are doubled because short queues may be half empty.
 const COMMIT_COST: usize = 2 * size_of::<CachedCommit>() + 128;
 const RUN_COST: usize = 2 * size_of::<Run>() + size_of::<(Rc<dyn Tenant>, i64)>();
 
-/// The most that commits of so many bytes together cost the cache.
+/// Returns the maximum cache memory used by WAL batches of this total size.
 pub(crate) const fn cost_max(commit_bytes: usize) -> usize {
     let commits = commit_bytes.div_ceil(BLOCK_BYTES);
     let runs = commit_bytes / ENTRY_HEADER_BYTES;
     commit_bytes + commits * (footprint(0) + COMMIT_COST) + runs * RUN_COST
 }
 
-/// What a commit of one run costs it at most.
+/// Returns the maximum cache memory used by a WAL batch with one extent.
 pub(crate) const fn cost_of_one(commit_bytes: usize) -> usize {
     footprint(commit_bytes) + COMMIT_COST + RUN_COST
 }
 
-/// The memory of a commit's runs.
+/// The memory that holds a WAL batch's extents.
 #[derive(Clone)]
 pub(crate) struct Memory {
     bytes: Bytes,
-    /// Where in the commit they begin.
+    /// Position in the WAL batch at which `bytes` starts.
     begin: usize,
     weight: Weight,
 }
 
-/// What of the cache's share a commit's memory takes.
+/// The cache's accounting for a WAL batch's memory.
 #[derive(Clone)]
 enum Weight {
-    /// A buffer of its own.
+    /// A dedicated buffer of this size.
     Own(usize),
-    /// A part of a chunk.
+    /// Part of a shared chunk.
     Shared(Rc<Chunk>),
 }
 
-/// A chunk, counted until the cache has nothing of it any more.
+/// Accounting guard for a chunk, which is charged until the cache holds no part of it.
 struct Chunk {
     all: Rc<Cell<usize>>,
     bytes: usize,
@@ -83,7 +81,7 @@ impl Drop for Chunk {
 }
 
 impl Memory {
-    /// A run of the commit.
+    /// Returns the bytes of the extent with this header.
     pub(crate) fn slice(&self, header: &EntryHeader) -> Bytes {
         let begin = header.body_offset as usize - self.begin;
         self.bytes.slice(begin..begin + header.body_len as usize)
@@ -96,11 +94,11 @@ struct CachedCommit {
     runs: CachedRuns,
 }
 
-/// The logs that hold slices of a commit's memory, and the offsets where those begin.
+/// The logs that hold slices of a WAL batch's memory, each with the base offset of its extent.
 pub(crate) type CachedRuns = SmallVec<[(Rc<dyn Tenant>, i64); 1]>;
 
 impl CachedCommit {
-    /// What it takes beside its chunk.
+    /// Returns the memory charged for this batch, excluding its shared chunk.
     fn bytes(&self) -> usize {
         let own = match &self.weight {
             Weight::Own(bytes) => *bytes,
@@ -112,16 +110,16 @@ impl CachedCommit {
 
 pub(crate) struct TailCache {
     commits: PagedDeque<CachedCommit>,
-    /// What they take beside chunks.
+    /// Memory charged for the cached batches, excluding shared chunks.
     bytes: usize,
-    /// Of all chunks.
+    /// Total size of all shared chunks.
     chunk_bytes: Rc<Cell<usize>>,
-    /// None where a chunk would be too large a part of the cache.
+    /// `None` if the cache is too small for shared chunks.
     pack: Option<Pack>,
     /// The chunk that is being filled.
     open: Option<Rc<Chunk>>,
     bytes_max: usize,
-    /// What of `bytes_max` others have.
+    /// The part of `bytes_max` that is lent out.
     lent: usize,
 }
 
@@ -139,7 +137,7 @@ impl TailCache {
         }
     }
 
-    /// The memory in which a commit's runs are kept.
+    /// Returns the memory in which to cache a WAL batch's extents, copying small ones to a shared chunk.
     pub(crate) fn memory_of(&mut self, plan: &Plan, built: &Built) -> Memory {
         let runs = plan.runs_range();
         let begin = runs.start;
@@ -166,10 +164,10 @@ impl TailCache {
         }
     }
 
-    /// A commit whose runs' logs hold slices of that memory.
+    /// Registers a WAL batch whose extents' logs hold slices of `memory`.
     pub(crate) fn insert(&mut self, lsn: u64, memory: &Memory, runs: CachedRuns) {
         if runs.is_empty() {
-            // Nobody holds anything of it.
+            // No log references this batch's memory.
             return;
         }
         let weight = memory.weight.clone();
@@ -178,8 +176,8 @@ impl TailCache {
         self.commits.push_back(commit);
     }
 
-    /// Drops the oldest commits' slices until the rest is within the bound, but none of those that
-    /// are not written: what is in the staging ring may be read, and nothing else has it.
+    /// Evicts the oldest batches until the cache is within its limit. Unwritten batches are never evicted: staged data
+    /// is already readable, and the cache is its only readable copy.
     pub(crate) fn shrink(&mut self, unwritten_lsn: Option<u64>) {
         while self.bytes() > self.bytes_max - self.lent {
             let is_written =
@@ -194,7 +192,7 @@ impl TailCache {
         }
     }
 
-    /// Others have so much of its share: at most half of it.
+    /// Sets how much of the cache's budget is lent out, capped at half.
     pub(crate) fn lend(&mut self, bytes: usize) {
         self.lent = bytes.min(self.bytes_max / 2);
     }
@@ -212,7 +210,7 @@ impl TailCache {
     pub(crate) fn check_invariants(&self) {
         let bytes: usize = self.commits.iter().map(CachedCommit::bytes).sum();
         assert_eq!(bytes, self.bytes);
-        // A commit carried from elsewhere may keep its chunk later than those behind it keep theirs.
+        // Count distinct chunks, because relocation batches can be inserted out of chunk order.
         let chunks = self
             .commits
             .iter()

@@ -1,5 +1,5 @@
-//! From a closed list to the bytes of a commit: exact size first, then one buffer, then one copy
-//! of each batch with its offset and leader epoch patched on the way.
+//! Builds a WAL batch from queued appends. Computes the exact size, allocates one buffer, and copies each record batch
+//! once, patching its base offset and leader epoch.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -17,23 +17,23 @@ use super::tenant::Tenant;
 use crate::fields::{blocks, crc};
 use crate::ids::{Generation, TopicPartition};
 
-/// An entry of a commit being built.
+/// An entry of the WAL batch being built.
 pub(crate) struct PlannedEntry {
     pub(crate) header: EntryHeader,
-    /// For runs and marks: whose they are.
+    /// The log that the entry belongs to; `None` for metadata and seals.
     pub(crate) log: Option<Rc<dyn Tenant>>,
 }
 
-/// A commit for one partition takes no memory for its entries.
+/// Entry list that needs no heap allocation when a WAL batch has a single entry.
 type Entries = SmallVec<[PlannedEntry; 1]>;
 
-/// What there is of each append in a commit: mostly few, which take no memory of their own.
+/// Per-append list that needs no heap allocation for the usual small WAL batch.
 type Few<T> = SmallVec<[T; 16]>;
 
-/// The shape of a commit: its entries with their bodies' places.
+/// The layout of a WAL batch: its entries and the positions of their bodies.
 pub(crate) struct Plan {
     pub(crate) entries: Entries,
-    /// Which entry each item's body goes to.
+    /// For each queued item, the index of the entry that receives its body.
     entry_of_item: Few<usize>,
     pub(crate) length: usize,
 }
@@ -50,12 +50,12 @@ fn run_header(kind: EntryKind, tp: TopicPartition, span: &Span, len: usize) -> E
         max_timestamp: span.max_timestamp,
         appended_ms: span.appended_ms,
         body_offset: 0,
-        body_len: u32::try_from(len).expect("a commit is far below 4 GiB"),
+        body_len: u32::try_from(len).expect("a WAL batch is far below 4 GiB"),
         body_crc: 0,
     }
 }
 
-/// Whether the entry is a run that the span continues.
+/// Returns whether `header` is an extent that `span` directly continues.
 fn is_continued(header: &EntryHeader, tp: TopicPartition, span: &Span) -> bool {
     header.kind == EntryKind::Run
         && header.tp == tp
@@ -77,7 +77,7 @@ fn mark_header(log: &dyn Tenant, mark: Mark, offset: i64) -> EntryHeader {
 }
 
 impl Plan {
-    /// Groups a list's items: consecutive batches of one partition and segment become one run.
+    /// Lays out queued items, merging consecutive batches of the same partition and segment into one extent.
     pub(crate) fn of_items(items: &[Item]) -> Self {
         let mut entries = Entries::new();
         let mut entry_of_item = Few::with_capacity(items.len());
@@ -90,7 +90,7 @@ impl Plan {
                     let open = entries.get_mut(last.get()).map(|entry| &mut entry.header);
                     if let Some(header) = open.filter(|header| is_continued(header, tp, span)) {
                         header.end = span.end;
-                        header.body_len += u32::try_from(body.len()).expect("far below 4 GiB");
+                        header.body_len += u32::try_from(body.len()).expect("size is far below 4 GiB");
                         header.max_timestamp = header.max_timestamp.max(span.max_timestamp);
                         header.appended_ms = span.appended_ms;
                         entry_of_item.push(last.get());
@@ -109,10 +109,10 @@ impl Plan {
                 },
                 Item::Metadata { number, body } => {
                     let tp = TopicPartition::new(Uuid::nil(), 0);
-                    let number = i64::try_from(*number).expect("far below 2^63");
+                    let number = i64::try_from(*number).expect("entry number is far below 2^63");
                     let kind = EntryKind::Metadata;
                     let mut header = EntryHeader::plain(kind, tp, number, number + 1);
-                    header.body_len = u32::try_from(body.len()).expect("far below 4 GiB");
+                    header.body_len = u32::try_from(body.len()).expect("size is far below 4 GiB");
                     PlannedEntry { header, log: None }
                 }
             };
@@ -122,7 +122,7 @@ impl Plan {
         Self::placed(entries, entry_of_item)
     }
 
-    /// One entry for each carried run.
+    /// Lays out one entry per relocated extent.
     pub(crate) fn of_carries(items: &[CarryItem]) -> Self {
         let entries: Entries = items
             .iter()
@@ -139,7 +139,7 @@ impl Plan {
         Self::placed(entries, entry_of_item)
     }
 
-    /// Entries without bodies: seals, or none at all.
+    /// Lays out entries without bodies: seals, or no entries for a no-op batch.
     pub(crate) fn of_headers(headers: Vec<EntryHeader>) -> Self {
         let entries = headers
             .into_iter()
@@ -148,7 +148,7 @@ impl Plan {
         Self::placed(entries, Few::new())
     }
 
-    /// Where the bytes of its runs lie, with what may lie between them; empty if it has none.
+    /// Returns the byte range from the first extent's body to the end of the last. It is empty if there are no extents.
     pub(crate) fn runs_range(&self) -> Range<usize> {
         let headers = || self.entries.iter().map(|entry| &entry.header);
         let mut runs = headers().filter(|header| header.kind.is_run());
@@ -167,7 +167,7 @@ impl Plan {
     fn placed(mut entries: Entries, entry_of_item: Few<usize>) -> Self {
         let mut at = head_bytes(entries.len());
         for entry in &mut entries {
-            entry.header.body_offset = u32::try_from(at).expect("far below 4 GiB");
+            entry.header.body_offset = u32::try_from(at).expect("size is far below 4 GiB");
             at += entry.header.body_len as usize;
         }
         Self {
@@ -178,18 +178,18 @@ impl Plan {
     }
 }
 
-/// What the headers of a commit with so many entries take; the bodies follow.
+/// Returns the size of all headers of a WAL batch with this many entries. The bodies follow them.
 fn head_bytes(entries: usize) -> usize {
     COMMIT_HEADER_BYTES + entries * ENTRY_HEADER_BYTES
 }
 
-/// A commit's bytes, ready to be written.
+/// An encoded WAL batch, ready to be written.
 pub(crate) struct Built {
     pub(crate) buf: SharedBuf,
     pub(crate) header_crc: u32,
 }
 
-/// Where in the stream a commit goes, and what came before it.
+/// A WAL batch's position in the stream, and its link to the previous batch.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Chain {
     pub(crate) generation: Generation,
@@ -201,15 +201,15 @@ pub(crate) struct Chain {
     pub(crate) checkpoint: u64,
 }
 
-/// Copies each item's body to its place, patched. This is the one copy of a record's bytes
-/// between the frame and the WAL.
+/// Encodes a WAL batch from queued items, patching offsets and epochs. This is the only copy of the records between the
+/// request frame and the WAL.
 pub(crate) fn build_items(
     plan: &mut Plan,
     items: &[Item],
     chain: Chain,
     spares: &mut Spares,
 ) -> Built {
-    // Bodies lie in the order of their entries, and within one in that of the items.
+    // Bodies are ordered by entry, and within an entry by append order.
     let mut placed: Few<&Item> = items.iter().collect();
     if !plan.entry_of_item.is_sorted() {
         let mut order: Few<_> = plan.entry_of_item.iter().copied().zip(items).collect();
@@ -233,7 +233,7 @@ pub(crate) fn build_items(
     Built { buf, header_crc }
 }
 
-/// Copies carried runs as they are.
+/// Encodes a WAL batch of relocated extents, which are copied unchanged.
 pub(crate) fn build_carries(plan: &mut Plan, items: &[CarryItem], chain: Chain) -> Built {
     let pieces = items.iter().flat_map(|item| &item.pieces);
     let pieces = pieces.map(|piece| &piece[..]);
@@ -244,12 +244,12 @@ pub(crate) fn build_carries(plan: &mut Plan, items: &[CarryItem], chain: Chain) 
     Built { buf, header_crc }
 }
 
-/// A commit of entries without bodies.
+/// Encodes a WAL batch whose entries have no bodies.
 pub(crate) fn build_headers(plan: &mut Plan, chain: Chain) -> Built {
     build_carries(plan, &[], chain)
 }
 
-/// Writes the headers, and gives their checksum.
+/// Writes the entry headers and the batch header, and returns the batch header's checksum.
 fn finish(plan: &mut Plan, buf: &mut [u8], chain: Chain) -> u32 {
     for (index, entry) in plan.entries.iter_mut().enumerate() {
         let begin = entry.header.body_offset as usize;
@@ -266,9 +266,9 @@ fn finish(plan: &mut Plan, buf: &mut [u8], chain: Chain) -> u32 {
         lsn: chain.lsn,
         prev_lsn: chain.prev_lsn,
         prev_crc: chain.prev_crc,
-        length: u32::try_from(plan.length).expect("a commit is far below 4 GiB"),
+        length: u32::try_from(plan.length).expect("a WAL batch is far below 4 GiB"),
         durable_lsn: chain.durable_lsn,
-        entries: u32::try_from(plan.entries.len()).expect("bounded by its bytes"),
+        entries: u32::try_from(plan.entries.len()).expect("entry count is bounded by the batch size"),
         checkpoint: chain.checkpoint,
     };
     header.encode_into(buf)

@@ -1,4 +1,4 @@
-//! One WAL file: its name, its header block, and the logs with something in it.
+//! A single WAL file: its name, its header block, and the set of logs with entries in it.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -18,10 +18,10 @@ use crate::file_header::{FileHeader, Kind};
 use crate::ids::{Generation, TopicPartition};
 use crate::steps::Step;
 
-/// The bit of a copy in its number. No generation makes so many files.
+/// Sequence number bit that marks a tail copy. No generation creates enough files to reach it.
 const COPY: u64 = 1 << 32;
 
-/// What a WAL file's name tells.
+/// The parsed name of a WAL file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct WalName {
     pub(crate) generation: Generation,
@@ -37,7 +37,7 @@ impl WalName {
         )
     }
 
-    /// The name of the file to which a start copies what nothing says had been durable.
+    /// Returns the name of the file to which recovery copies this file's unsynced tail.
     pub(crate) fn copy(&self) -> Self {
         Self {
             seq: self.seq | COPY,
@@ -63,7 +63,7 @@ impl WalName {
     }
 }
 
-/// What a WAL file's header block says besides what every header says.
+/// The WAL-specific fields of a file header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct WalFileHeader {
     pub(crate) shard: u16,
@@ -99,25 +99,25 @@ impl WalFileHeader {
     }
 }
 
-/// A WAL file that is written, waits to be, or is only read any more.
+/// A WAL file that is being written, ready for use, or read-only.
 pub(crate) struct WalFile {
     pub(crate) name: WalName,
     pub(crate) path: PathBuf,
     pub(crate) bytes: u64,
     pub(crate) start_lsn: Cell<u64>,
-    /// Zeros have been written up to there. What lies behind is being filled: no commit goes there yet.
+    /// End of the zero-filled range. No WAL batch may be placed beyond it while the rest is being filled.
     filled: Cell<u64>,
     file: RefCell<Option<File>>,
-    /// The logs with runs or log starts in this file.
+    /// The logs with entries in this file.
     logs: RefCell<BTreeSet<TopicPartition>>,
-    /// The metadata entries in it end below this number.
+    /// All metadata entries in this file have numbers below this.
     pub(crate) metadata_end: Cell<u64>,
-    /// In a file of a past start, which nobody writes any more: the blocks read last. Small runs
-    /// lie side by side, and ten thousand of them are carried one after the other.
+    /// Cache of the most recently read blocks, used only for the read-only files of previous generations. Relocation
+    /// may read ten thousand small adjacent extents in sequence.
     window: Option<RefCell<Window>>,
 }
 
-/// Blocks of a file and where they begin.
+/// A cached range of blocks and its file position.
 #[derive(Default)]
 struct Window {
     begin: u64,
@@ -139,17 +139,17 @@ impl std::fmt::Debug for WalFile {
 
 const WINDOW_BYTES: usize = 64 << 10;
 
-/// How much of a new file is filled with zeros before it is there.
+/// The part of a new file that is zero-filled before it is used.
 pub(crate) enum Fill<'a> {
-    /// All, in steps that follow from what is left.
+    /// The whole file. The function returns the pacing for the number of bytes remaining.
     Whole(&'a dyn Fn(u64) -> Step),
-    /// Its first eighth, if the file system can reserve the rest: that is for [`WalFile::fill_on`]. A start
-    /// need not wait for it.
+    /// The first eighth, if the file system can preallocate the rest. [`WalFile::fill_on`] fills the rest later, so
+    /// that startup need not wait.
     Begun,
 }
 
 impl WalFile {
-    /// Makes a file, locked and filled with zeros as told, that is durable with its name and header.
+    /// Creates, locks and zero-fills a WAL file, and makes its header and directory entry durable.
     pub(crate) async fn create(
         dir_path: &Path,
         name: WalName,
@@ -159,7 +159,7 @@ impl WalFile {
     ) -> Result<Rc<Self>, StorageError> {
         assert!(
             bytes.is_multiple_of(BLOCK) && bytes >= 2 * BLOCK,
-            "a WAL file has a header and a body"
+            "a WAL file must be block-aligned and at least two blocks long"
         );
         let (first, step): (_, &dyn Fn(u64) -> Step) = match fill {
             Fill::Whole(step) => (bytes, step),
@@ -182,10 +182,10 @@ impl WalFile {
             Ok(filled) => filled,
             Err(error) => {
                 file.close().await;
-                // What is there of it would keep room from everybody else. If that fails too, the next
-                // start takes it for a file that was being made.
+                // Free the partial file's disk space. If that fails too, the next recovery treats it as a file that was
+                // being created.
                 drop(dir::remove_file(&path).await);
-                return Err(StorageError::io("cannot fill", &path)(error));
+                return Err(StorageError::io("cannot zero-fill", &path)(error));
             }
         };
         let this = Rc::new(Self {
@@ -212,7 +212,7 @@ impl WalFile {
         Ok(this)
     }
 
-    /// Whether commits may go as far as this position.
+    /// Returns whether the file is zero-filled, and so writable, up to `position`.
     pub(crate) fn is_filled_upto(&self, position: u64) -> bool {
         if planted::is(Planted::WalFilledOver) {
             return true;
@@ -220,8 +220,8 @@ impl WalFile {
         position <= self.filled.get()
     }
 
-    /// Fills the next piece that [`Fill::Begun`] has left, while commits are at `position`. `None`: there is
-    /// none. What has been filled may be used before the step's rest.
+    /// Zero-fills the next range that [`Fill::Begun`] left out, paced by the WAL's write `position`. Returns `None`
+    /// when the file is completely filled. The range is usable before the returned step's pause.
     pub(crate) async fn fill_on(&self, position: u64) -> Result<Option<Step>, StorageError> {
         let from = self.filled.get();
         let step = Step::of(0, from.saturating_sub(position));
@@ -231,15 +231,14 @@ impl WalFile {
         }
         fill_with_zeros(&self.handle(), from..upto, &|_| step)
             .await
-            .map_err(StorageError::io("cannot fill", &self.path))?;
+            .map_err(StorageError::io("cannot zero-fill", &self.path))?;
         self.filled.set(upto);
         Ok(Some(step))
     }
 
-    /// Removes, durably, a file whose header could not be written. The header may be there all the
-    /// same, and the place in the stream that it claims is given to the next file: were both found
-    /// by a start, the commits of one would be looked for in the other. So it does not count as a
-    /// lack of room if this fails: nothing may go on.
+    /// Durably removes a file whose header write failed. The header may have reached the disk anyway, and its LSN range
+    /// is reassigned to the next file; if recovery found both, it would look for batches in the wrong one. A failure
+    /// here is therefore fatal and never treated as a full disk.
     async fn unmake(&self, dir_path: &Path) -> Result<(), StorageError> {
         self.close().await;
         dir::remove_file(&self.path)
@@ -250,7 +249,7 @@ impl WalFile {
             .map_err(StorageError::unsynced(dir_path))
     }
 
-    /// A file of a past generation, which is opened when somebody reads from it.
+    /// Creates a handle for a previous generation's file, which is opened on the first read.
     pub(crate) fn old(dir_path: &Path, name: WalName, bytes: u64, start_lsn: u64) -> Rc<Self> {
         Rc::new(Self {
             name,
@@ -265,8 +264,8 @@ impl WalFile {
         })
     }
 
-    /// Gives the file another place in the stream. Durable when it returns; what earlier commits
-    /// left behind has LSNs that do not fit.
+    /// Durably assigns the file a new start LSN. Stale batches in it become invalid, because their LSNs no longer match
+    /// their positions.
     pub(crate) async fn write_header(
         &self,
         cluster_id: Uuid,
@@ -291,15 +290,15 @@ impl WalFile {
         Ok(())
     }
 
-    /// The open file.
+    /// Returns the open file.
     pub(crate) fn handle(&self) -> File {
         self.file
             .borrow()
             .clone()
-            .expect("files of this start stay open while they are used")
+            .expect("current-generation WAL files stay open while in use")
     }
 
-    /// How many LSNs the file covers.
+    /// Returns the number of LSNs that the file covers.
     pub(crate) fn capacity(&self) -> u64 {
         self.bytes - BLOCK
     }
@@ -312,12 +311,12 @@ impl WalFile {
         self.start_lsn.get() + position - BLOCK
     }
 
-    /// Notes that the log has something in this file.
+    /// Records that the log has an entry in this file.
     pub(crate) fn note(&self, tp: TopicPartition) {
         self.logs.borrow_mut().insert(tp);
     }
 
-    /// The logs noted, in the order of their ids.
+    /// Returns the logs with entries in this file, sorted by ID.
     pub(crate) fn noted(&self) -> Vec<TopicPartition> {
         self.logs.borrow().iter().copied().collect()
     }
@@ -345,7 +344,7 @@ impl WalFile {
             return Ok(Bytes::copy_from_slice(found));
         }
         let begin = position - position % BLOCK;
-        // A block of it that cannot be read may not be the one that is wanted.
+        // The unreadable block may be outside the requested range, so retry with just that range.
         let Ok(bytes) = file.read(class, begin, WINDOW_BYTES).await else {
             return read_unaligned(&file, class, position, len).await;
         };
@@ -364,8 +363,8 @@ impl WalFile {
     }
 }
 
-/// Fills the first bytes of a new file, and reserves the rest, which reads as zeros then. Where that
-/// cannot be, fills all. Returns how many are filled.
+/// Zero-fills the `first` bytes of a new file and preallocates the rest, which then reads as zeros. Fills the whole
+/// file if preallocation fails. Returns the bytes filled.
 async fn fill_first(
     file: &File,
     bytes: u64,
@@ -411,9 +410,9 @@ async fn fill_with_zeros(
     Ok(())
 }
 
-/// A direct read of any range: the blocks round it are read and cut. What is less than half of
-/// them is copied out, since a slice would keep them all: ten thousand small runs kept so were a
-/// hundred megabytes that nobody counted.
+/// Reads an unaligned range with direct I/O by reading the enclosing blocks. A range smaller than half of those blocks
+/// is copied out, because a slice would keep them all alive: ten thousand small extents once retained 100 MB of
+/// unaccounted memory that way.
 pub(crate) async fn read_unaligned(
     file: &File,
     class: IoClass,
@@ -435,5 +434,5 @@ pub(crate) async fn read_unaligned(
 }
 
 pub(crate) fn usize_of(bytes: u64) -> usize {
-    usize::try_from(bytes).expect("64-bit addresses")
+    usize::try_from(bytes).expect("usize is 64 bits wide")
 }

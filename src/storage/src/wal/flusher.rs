@@ -1,8 +1,8 @@
-//! The flusher: as soon as a commit may go to the disk, it takes what has gathered.
+//! The flusher task, which turns queued appends into a WAL batch as soon as a write can be issued (group commit).
 //!
-//! At most `commits_in_flight_max` writes are on their way; the items that gather meanwhile are the next commit.
-//! The flusher waits for more items only while the host holds commits up ([`super::spacing`]). It builds further
-//! commits only for the staging ring. [`super::outgoing`] writes the commits.
+//! At most `commits_in_flight_max` writes are in flight, and appends queued in the meantime form the next batch. The
+//! flusher delays a batch only while the host is stalling writes ([`super::group_commit_delay`]). Beyond the in-flight
+//! limit, it builds batches only for the staging ring. [`super::writer`] writes the batches.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -22,25 +22,25 @@ use super::tenant::{Run, WalPosition};
 use super::{ChainState, Wal};
 use crate::fields::blocks;
 
-/// While `commits_in_flight_max` writes are under way, so many commits may wait for theirs once the staging
-/// ring has them. Those behind them are apart, so that more gathers for each: otherwise sixty-four clients each
-/// had a block of the WAL for their record, and waited for its files. With none, they waited for the disk.
+/// Number of staged batches that are built without delay while the in-flight limit is reached. Further batches are
+/// spaced out so that each collects more appends. Without the spacing, 64 clients each used a whole WAL block per
+/// record and ran out of WAL files; without any such batches, they waited for the disk.
 const HELD_AT_ONCE_MAX: usize = 2;
 const HELD_APART: Duration = Duration::from_micros(250);
 
-/// What the flusher finds to do.
+/// The flusher's next action.
 enum Step {
     Commit(Outgoing),
-    /// Nothing until somebody rings.
+    /// Wait for a notification.
     Wait,
-    /// The same, or until then.
+    /// Wait for a notification or until this time.
     WaitUntil(Instant),
-    /// Nothing but to cover the last commit, if it stays so.
+    /// Write a no-op batch if the WAL stays idle.
     CoverSoon,
     Stop,
 }
 
-/// What a commit does when it has come through.
+/// The state changes to apply when a WAL batch completes.
 struct Content {
     completes: u64,
     urgent: bool,
@@ -51,7 +51,7 @@ struct Content {
 }
 
 impl Content {
-    /// Nothing but to be durable.
+    /// Creates the effects of a batch that only needs to become durable.
     fn none(completes: u64) -> Self {
         Self {
             completes,
@@ -67,11 +67,11 @@ impl Content {
 impl Wal {
     pub(super) fn spawn_tasks(self: &Rc<Self>) {
         spawn("wal-flusher", Rc::clone(self).flush()).detach();
-        spawn("wal-remind", Rc::clone(self).remind()).detach();
-        spawn("wal-cached", Rc::clone(self).sync_cached()).detach();
-        spawn("wal-witness", Rc::clone(self).bear_witness()).detach();
+        spawn("wal-wake-waiters", Rc::clone(self).remind()).detach();
+        spawn("wal-fsync-timer", Rc::clone(self).sync_cached()).detach();
+        spawn("wal-end-marker", Rc::clone(self).bear_witness()).detach();
         for _ in 0..self.limits.commits_in_flight_max {
-            spawn("wal-commit", Rc::clone(self).carry_out()).detach();
+            spawn("wal-writer", Rc::clone(self).carry_out()).detach();
         }
     }
 
@@ -109,8 +109,8 @@ impl Wal {
         self.bells.room.notify_all();
     }
 
-    /// Holds back what has come while a commit is on its way, if they are to be apart; not what waits for no
-    /// more than the staging ring.
+    /// Applies the group commit delay, if it is active and a write is in flight. Batches that only need to reach the
+    /// staging ring are not delayed.
     async fn wait_for_company(&self) {
         let has_company = self.outbox.in_flight.get() > 0 && !self.gather.borrow().is_empty();
         if has_company
@@ -121,7 +121,7 @@ impl Wal {
         }
     }
 
-    /// Says from time to time, and when nothing else is to come, what has become durable.
+    /// Writes the end marker periodically, and immediately when the WAL becomes idle.
     async fn bear_witness(self: Rc<Self>) {
         while !self.stopped.get() {
             let rung = self.witness.rung.notified();
@@ -143,7 +143,7 @@ impl Wal {
 
     fn next_step(&self) -> Step {
         let is_empty = self.gather.borrow().is_empty();
-        // In both cases the end of a commit that is on its way rings the flusher.
+        // In both cases, the completion of an in-flight write wakes the flusher.
         if (is_empty && !self.progress.borrow().is_settled()) || self.is_far_ahead() {
             return Step::Wait;
         }
@@ -162,11 +162,11 @@ impl Wal {
         if let Some(outgoing) = self.next_commit() {
             return Step::Commit(outgoing);
         }
-        // The WAL has no place for the gathered items yet.
+        // The WAL has no space for the queued items yet.
         Step::Wait
     }
 
-    /// Nothing has gathered, and every commit is durable.
+    /// Returns the next action when the queue is empty and every batch is durable.
     fn step_when_settled(&self) -> Step {
         match (self.is_uncovered(&self.chain.get()), self.stopping.get()) {
             (true, true) => self.cover().map_or(Step::Stop, Step::Commit),
@@ -176,14 +176,14 @@ impl Wal {
         }
     }
 
-    /// Whether commits wait for a slow one before them, and hold as much memory as they may.
+    /// Returns whether the unwritten batches queued behind a slow write have reached their memory limit.
     fn is_far_ahead(&self) -> bool {
         let unwritten = self.progress.borrow().unwritten_bytes();
         unwritten >= self.ahead_bytes_max() as u64
     }
 
-    /// Whether the next commit is wanted though it has to wait for its write: the staging ring has
-    /// room for it, and somebody waits for no more than that.
+    /// Returns whether to build the next batch although it cannot be written yet: it fits in the staging ring, and a
+    /// caller only needs it to survive a process crash.
     fn stages_next(&self) -> bool {
         let Some(staging) = &self.staging else {
             return false;
@@ -197,8 +197,8 @@ impl Wal {
         wanted && staging.holds(progress.unwritten_bytes() + blocks(next.bytes) as u64)
     }
 
-    /// Carried runs and appended lists take turns; what finds no place in the ring leaves the
-    /// turn to the other.
+    /// Builds the next WAL batch, alternating between relocations and appends. If one kind does not fit in the ring,
+    /// tries the other.
     fn next_commit(&self) -> Option<Outgoing> {
         let carries_first = !self.turns.carried_last.get();
         let first = if carries_first {
@@ -267,8 +267,8 @@ impl Wal {
         Some(self.outgoing(content, placement, plan.length, built))
     }
 
-    /// Whether the commit would begin a file while nothing in the one before is durable. It waits then: a
-    /// start that looks for later commits ends behind a file without any.
+    /// Returns whether the batch would start a new file while nothing in the current one is durable. It must then wait,
+    /// because recovery's search for later batches stops at files without a valid batch.
     fn rolls_too_early(&self, plan: &Plan) -> bool {
         let ring = self.ring.borrow();
         if ring.fits_current(plan.length as u64)
@@ -333,13 +333,13 @@ impl Wal {
         Some(self.outgoing(content, placement, plan.length, built))
     }
 
-    /// Whether the last commit says less than could be said: of what is durable, or of the
-    /// checkpoint that counts.
+    /// Returns whether the last batch header is out of date: a later LSN or a newer checkpoint has since become
+    /// durable.
     fn is_uncovered(&self, chain: &ChainState) -> bool {
         chain.last_end_lsn > chain.told_durable_lsn || chain.told_checkpoint < self.checkpoint.get()
     }
 
-    /// An empty commit, so that the last one is covered by a `durable_lsn` too.
+    /// Builds an empty batch whose `durable_lsn` proves that the previous batch was durable.
     fn cover(&self) -> Option<Outgoing> {
         let chain = self.chain.get();
         let idle = self.gather.borrow().is_empty() && self.progress.borrow().is_settled();
@@ -355,7 +355,7 @@ impl Wal {
         let last_end_lsn = chain.last_end_lsn;
         let content = Content::none(chain.last_completes);
         let outgoing = self.outgoing(content, placement, plan.length, built);
-        // Nobody waits for this one: it needs no cover of its own.
+        // A no-op batch acknowledges nothing, so it needs no no-op batch after it.
         self.chain.set(ChainState {
             last_end_lsn,
             ..self.chain.get()
@@ -376,7 +376,7 @@ impl Wal {
         }
     }
 
-    /// Tells each log where its new runs lie, and keeps their memory for the tail cache.
+    /// Notifies each log of its new extents' locations, and adds their memory to the tail cache.
     fn place_runs(
         &self,
         plan: &Plan,
@@ -449,8 +449,8 @@ impl Wal {
             told_checkpoint: self.checkpoint.get(),
             last_completes: completes,
         });
-        // One operation serves if no other commit waits for a sync that this one's may not be,
-        // and nobody waits for the write alone.
+        // Combine write and fsync in one operation, unless an earlier batch needs an fsync that it might not cover or a
+        // caller is waiting for the write alone.
         let at_once =
             urgent && progress.written_waiters.is_empty() && !progress.has_unsynced_behind();
         let id = progress.next_id();

@@ -1,9 +1,9 @@
-//! The bytes of a commit: one header, the entries' headers, the entries' bodies, zeros up to the
-//! next block. Every header has a checksum of its own and every body one in its header.
+//! On-disk format of a WAL batch: a batch header, the entry headers, the entry bodies, and zero padding to a block
+//! boundary. Each header has its own checksum, and each entry header holds its body's checksum.
 //!
-//! An LSN is a byte position in the shard's virtual WAL stream. A file covers the LSNs from its
-//! start LSN on, as many as it has bytes after its header block, so a commit's LSN tells its
-//! place, and what an earlier use of the file left behind has LSNs that do not fit their place.
+//! An LSN is a byte position in the shard's logical WAL stream. A file covers one LSN per byte after its header block,
+//! beginning at its start LSN. A batch's LSN therefore determines its position, and stale batches in a recycled file
+//! are recognized by their mismatched LSNs.
 
 use bytes::BufMut;
 use tailwater_shards::planted::{self, Planted};
@@ -17,28 +17,28 @@ pub(crate) const ENTRY_HEADER_BYTES: usize = 96;
 const COMMIT_MAGIC: u32 = 0x5457_434d;
 const FORMAT: u16 = 1;
 
-/// A commit's header.
+/// Header of a WAL batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct CommitHeader {
     pub(crate) generation: Generation,
     pub(crate) shard: u16,
     pub(crate) lsn: u64,
-    /// The LSN of the commit before; its own for the first of a WAL. It tells jumps to the next
-    /// file from holes.
+    /// LSN of the previous batch, or the batch's own LSN if it is the first of the WAL. Distinguishes a jump to the
+    /// next file from a hole.
     pub(crate) prev_lsn: u64,
-    /// The checksum of the header of the commit before; 0 for the first.
+    /// Header checksum of the previous batch; 0 for the first.
     pub(crate) prev_crc: u32,
-    /// Bytes of the commit, padding included.
+    /// Size of the batch in bytes, including padding.
     pub(crate) length: u32,
-    /// Everything that begins below was durable when this commit was built.
+    /// Every batch that starts below this LSN was durable when this batch was built.
     pub(crate) durable_lsn: u64,
     pub(crate) entries: u32,
-    /// The number of the shard's checkpoint that was durable when this commit was built; 0: none.
+    /// Number of the shard's last durable checkpoint when this batch was built; 0 if there was none.
     pub(crate) checkpoint: u64,
 }
 
 impl CommitHeader {
-    /// Writes the header and returns its checksum, which the next commit names.
+    /// Encodes the header and returns its checksum, which the next batch stores as `prev_crc`.
     pub(crate) fn encode_into(&self, into: &mut [u8]) -> u32 {
         let (into, _) = into.split_at_mut(COMMIT_HEADER_BYTES);
         let mut w = &mut *into;
@@ -57,7 +57,7 @@ impl CommitHeader {
         seal(into)
     }
 
-    /// Reads a header with its checksum; `None` for anything else.
+    /// Decodes a header and returns it with its checksum, or `None` if it is invalid.
     pub(crate) fn decode(bytes: &[u8]) -> Option<(Self, u32)> {
         let bytes = bytes.get(..COMMIT_HEADER_BYTES)?;
         let mut r = Reader(bytes);
@@ -90,7 +90,7 @@ impl CommitHeader {
     }
 }
 
-/// Puts the checksum of a header into its last four bytes, and returns it.
+/// Stores a header's checksum in its last four bytes, and returns the checksum.
 fn seal(header: &mut [u8]) -> u32 {
     let (covered, mut sum) = header.split_at_mut(header.len() - 4);
     let crc = crc(covered);
@@ -98,12 +98,12 @@ fn seal(header: &mut [u8]) -> u32 {
     crc
 }
 
-/// What an entry is.
+/// Type of a WAL entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum EntryKind {
-    /// Consecutive batches of one partition and segment.
+    /// Consecutive record batches of one partition and segment.
     Run,
-    /// A run logged again so that an older file can be freed.
+    /// An extent that was rewritten so that an older WAL file can be freed.
     Carry,
     /// The partition's log start offset has moved to `base`.
     LogStart,
@@ -111,14 +111,15 @@ pub(crate) enum EntryKind {
     Seal,
     /// The metadata entry number `base`.
     Metadata,
-    /// The partition was truncated to `base`, as a durable checkpoint says: the first entry of its timeline.
+    /// The partition was truncated to `base`, as recorded in a durable checkpoint. This is the first entry of the new
+    /// timeline.
     Truncated,
     /// The partition's leader epoch `segment` begins at `base`.
     EpochStart,
 }
 
 impl EntryKind {
-    // 8 is reserved for extern.
+    // Code 8 is reserved for external entries.
     fn code(self) -> u8 {
         match self {
             EntryKind::Run => 1,
@@ -144,13 +145,14 @@ impl EntryKind {
         })
     }
 
-    /// Whether the body is record batches.
+    /// Returns whether the entry's body consists of record batches.
     pub(crate) fn is_run(self) -> bool {
         matches!(self, EntryKind::Run | EntryKind::Carry)
     }
 }
 
-/// An entry's header. For runs: offsets `base..end`, at `position` of the segment `segment`.
+/// Header of a WAL entry. An extent holds the offsets `base..end`, at byte `position` of the segment with base offset
+/// `segment`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct EntryHeader {
     pub(crate) kind: EntryKind,
@@ -161,17 +163,16 @@ pub(crate) struct EntryHeader {
     pub(crate) segment: i64,
     pub(crate) position: u64,
     pub(crate) max_timestamp: i64,
-    /// When the last batch was appended, Unix ms; 0 if that is not known: the first versions left these
-    /// bytes empty.
+    /// Append time of the last record batch, in Unix milliseconds. 0 if unknown; early versions left this field zero.
     pub(crate) appended_ms: i64,
-    /// Where the body begins in the commit.
+    /// Position of the body within the WAL batch.
     pub(crate) body_offset: u32,
     pub(crate) body_len: u32,
     pub(crate) body_crc: u32,
 }
 
 impl EntryHeader {
-    /// An entry without a body or a place in a segment.
+    /// Creates a header for an entry with no body and no segment position.
     pub(crate) fn plain(kind: EntryKind, tp: TopicPartition, base: i64, end: i64) -> Self {
         Self {
             kind,
@@ -209,7 +210,7 @@ impl EntryHeader {
         seal(into);
     }
 
-    /// Reads a header; `None` when its checksum or its kind is wrong.
+    /// Decodes a header. Returns `None` if its checksum or kind is invalid.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let (covered, stored) = bytes.split_at_checked(ENTRY_HEADER_BYTES - 4)?;
         if stored.get(..4)? != crc(covered).to_le_bytes() {
@@ -237,7 +238,7 @@ impl EntryHeader {
         })
     }
 
-    /// The body in its commit, if it lies in there and its checksum is right.
+    /// Returns the entry's body, if it lies within the WAL batch and its checksum matches.
     pub(crate) fn body<'a>(&self, commit: &'a [u8]) -> Option<&'a [u8]> {
         let begin = usize::try_from(self.body_offset).ok()?;
         let len = usize::try_from(self.body_len).ok()?;
@@ -247,9 +248,9 @@ impl EntryHeader {
     }
 }
 
-/// Reads a header of which one bit is wrong. The checksum tells which: two headers of 96 bytes under
-/// right checksums differ in at least six bits (Koopman, "32-Bit Cyclic Redundancy Codes for Internet
-/// Applications", 2002), so no other one is as near.
+/// Decodes a header that has a single-bit error. The correction is unambiguous, because any two 96-byte headers with
+/// valid checksums differ in at least six bits (Koopman, "32-Bit Cyclic Redundancy Codes for Internet Applications",
+/// 2002).
 pub(crate) fn mended<T>(bytes: &[u8], decode: impl Fn(&[u8]) -> Option<T>) -> Option<T> {
     let mut header = *bytes.first_chunk::<ENTRY_HEADER_BYTES>()?;
     (0..8 * ENTRY_HEADER_BYTES).find_map(|bit| {
@@ -261,18 +262,18 @@ pub(crate) fn mended<T>(bytes: &[u8], decode: impl Fn(&[u8]) -> Option<T>) -> Op
     })
 }
 
-/// The header of the entry with this index, if no more than one bit of it is wrong.
+/// Returns the header of the entry with this index after correcting a single-bit error, if that makes it valid.
 pub(crate) fn mended_entry(commit: &[u8], index: usize) -> Option<EntryHeader> {
     let begin = COMMIT_HEADER_BYTES + index * ENTRY_HEADER_BYTES;
     mended(commit.get(begin..)?, EntryHeader::decode)
 }
 
-/// Longer bodies are not mended. Of so many bytes and their checksum any two that hold differ in at
+/// Maximum size of a body that is repaired. Up to this size, any two valid bodies with their checksums differ in at
 /// least six bits, as headers do.
 const MENDED_BODY_BYTES_MAX: usize = 512;
 
-/// The body of a metadata entry of which one bit is wrong. Only metadata are read so: what they
-/// said decides over whole topics, and they are short.
+/// Returns the body of a metadata entry after correcting a single-bit error. Only metadata is repaired, because its
+/// entries are short and losing one affects whole topics.
 pub(crate) fn mended_body(entry: &EntryHeader, commit: &[u8]) -> Option<Vec<u8>> {
     let begin = usize::try_from(entry.body_offset).ok()?;
     let len = usize::try_from(entry.body_len).ok()?;
@@ -290,7 +291,7 @@ pub(crate) fn mended_body(entry: &EntryHeader, commit: &[u8]) -> Option<Vec<u8>>
     None
 }
 
-/// The entries of a commit, each with what is known of it: a header that did not hold is `None`.
+/// Iterates over the entry headers of a WAL batch, yielding `None` for an invalid one.
 pub(crate) fn entry_headers(
     header: &CommitHeader,
     commit: &[u8],
@@ -337,7 +338,7 @@ mod tests {
             assert_eq!(
                 CommitHeader::decode(&damaged),
                 None,
-                "commit header byte {at}"
+                "WAL batch header byte {at}"
             );
             let mut damaged = entry_bytes;
             damaged[at] ^= 1;

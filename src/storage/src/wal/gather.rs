@@ -1,5 +1,5 @@
-//! What has been appended and no commit has taken yet. An append pushes here and copies nothing:
-//! the order is fixed, the bytes stay in the request's frame until a commit's size is known.
+//! The queue of appends that are not yet in a WAL batch. Queueing fixes an append's order but copies nothing: the bytes
+//! stay in the request frame until the WAL batch's size is known.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -14,23 +14,23 @@ use crate::ids::Timeline;
 
 const SPARE_ITEMS_MAX: usize = 256;
 
-/// Where a batch or run stands in its partition.
+/// The offsets and segment position of a record batch or extent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Span {
     pub(crate) timeline: Timeline,
-    /// Where the log ended before it: a gap before its first batch belongs to it.
+    /// The log end offset before the append. A gap before the first record batch is part of the span.
     pub(crate) base: i64,
     pub(crate) end: i64,
-    /// The base offset of its segment, and the byte position in it.
+    /// Base offset of the segment. `position` is the byte position within it.
     pub(crate) segment: i64,
     pub(crate) position: u64,
     pub(crate) max_timestamp: i64,
-    /// When its last batch was appended, Unix ms; 0 if that is not known.
+    /// Append time of the last record batch, in Unix milliseconds; 0 if unknown.
     pub(crate) appended_ms: i64,
 }
 
 impl Span {
-    /// That of a run's entry.
+    /// Returns the span of an extent's entry.
     pub(crate) fn of(header: &EntryHeader) -> Self {
         Self {
             timeline: header.timeline,
@@ -43,7 +43,7 @@ impl Span {
         }
     }
 
-    /// When its last batch was appended: `now_ms` if that is not known.
+    /// Returns the append time of the last record batch, or `now_ms` if it is unknown.
     pub(crate) fn appended_or(&self, now_ms: i64) -> i64 {
         match self.appended_ms {
             0 => now_ms,
@@ -52,14 +52,14 @@ impl Span {
     }
 }
 
-/// What a batch's header gets when it is copied into its commit.
+/// The values patched into a record batch's header when it is copied into a WAL batch.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Stamp {
     pub(crate) base_offset: i64,
     pub(crate) epoch: i32,
 }
 
-/// What happens to a log at an offset, without records.
+/// A change to a log at an offset that carries no records.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Mark {
     LogStart,
@@ -67,7 +67,7 @@ pub(crate) enum Mark {
     EpochStart(i32),
 }
 
-/// One append.
+/// One queued append.
 pub(crate) enum Item {
     Batch {
         log: Rc<dyn Tenant>,
@@ -87,7 +87,7 @@ pub(crate) enum Item {
 }
 
 impl Item {
-    /// What a commit holds of it beside its entry's header.
+    /// Returns the entry's body, if it has one.
     pub(crate) fn body(&self) -> Option<&[u8]> {
         match self {
             Item::Batch { body, .. } | Item::Metadata { body, .. } => Some(body),
@@ -100,11 +100,11 @@ impl Item {
     }
 }
 
-/// A run to be logged again. Its offsets and epochs are in its bytes already.
+/// An extent to be rewritten at the head of the WAL. Its offsets and epochs are already patched.
 pub(crate) struct CarryItem {
     pub(crate) log: Rc<dyn Tenant>,
     pub(crate) span: Span,
-    /// The run's bytes, in pieces that concatenate.
+    /// The extent's bytes, as slices to be concatenated.
     pub(crate) pieces: Vec<Bytes>,
     pub(crate) group: Rc<CarryGroup>,
 }
@@ -115,7 +115,7 @@ impl CarryItem {
     }
 }
 
-/// Counts the carried runs that are not durable yet.
+/// Counts the relocated extents that are not durable yet.
 #[derive(Default)]
 pub(crate) struct CarryGroup {
     left: Cell<usize>,
@@ -141,43 +141,43 @@ impl CarryGroup {
     }
 }
 
-/// What is awaited of an item.
+/// The durability that a queued item requires.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Need {
-    /// To be durable at once.
+    /// The item must be fsynced immediately.
     pub(crate) urgent: bool,
-    /// To outlive the process: then it is visible.
+    /// The item becomes visible as soon as it survives a process crash.
     pub(crate) cached: bool,
 }
 
-/// What one commit will take.
+/// The queued items that will form one WAL batch.
 pub(crate) struct List {
-    /// The commit's number, which its tickets carry.
+    /// Sequence number of the WAL batch.
     pub(crate) seq: u64,
     pub(crate) items: Vec<Item>,
     pub(crate) bytes: usize,
-    /// Something in it must be durable at once.
+    /// Whether some item must be fsynced immediately.
     pub(crate) urgent: bool,
-    /// Something in it is visible as soon as it outlives the process.
+    /// Whether some item becomes visible as soon as it survives a process crash.
     pub(crate) cached: bool,
 }
 
-/// The lists that wait, and the runs to carry.
+/// Pending WAL batches and extents waiting for relocation.
 #[derive(Default)]
 pub(crate) struct Gather {
     lists: VecDeque<List>,
     carries: VecDeque<CarryItem>,
-    /// Room for the next list: for [`SPARE_ITEMS_MAX`] at most.
+    /// Reused allocation for the next pending batch, capped at [`SPARE_ITEMS_MAX`] items.
     spare: Vec<Item>,
     next_seq: u64,
-    /// Lists up to this number are synced as soon as they are committed.
+    /// Batches up to this sequence number are fsynced as soon as they are written.
     urgent_upto: u64,
     bytes: usize,
 }
 
 impl Gather {
-    /// Fixes the item's order and returns the number of the commit that will take it. A list
-    /// that holds `list_bytes_max` is closed, and another opened.
+    /// Queues an item and returns the sequence number of its WAL batch. Starts a new batch if the current one would
+    /// exceed `list_bytes_max`.
     pub(crate) fn push(&mut self, item: Item, need: Need, list_bytes_max: usize) -> u64 {
         let bytes = item.bytes();
         let fits = |list: &&mut List| list.bytes + bytes <= list_bytes_max;
@@ -193,7 +193,7 @@ impl Gather {
             };
             self.lists.push_back(list);
         }
-        let list = self.lists.back_mut().expect("pushed just now");
+        let list = self.lists.back_mut().expect("a pending batch exists");
         list.items.push(item);
         list.bytes += bytes;
         list.urgent |= need.urgent;
@@ -202,7 +202,7 @@ impl Gather {
         list.seq
     }
 
-    /// The list that the next commit takes.
+    /// Returns the next pending batch.
     pub(crate) fn front(&self) -> Option<&List> {
         self.lists.front()
     }
@@ -214,14 +214,14 @@ impl Gather {
         Some(list)
     }
 
-    /// Drops the items of a list that is in its commit, and keeps their room.
+    /// Drops the items of a batch that has been encoded, and keeps the allocation for reuse.
     pub(crate) fn recycle(&mut self, mut items: Vec<Item>) {
         items.clear();
         items.shrink_to(SPARE_ITEMS_MAX);
         self.spare = items;
     }
 
-    /// Puts back a list that found no room.
+    /// Requeues a batch that did not fit in the WAL.
     pub(crate) fn put_back(&mut self, list: List) {
         self.bytes += list.bytes - COMMIT_HEADER_BYTES;
         self.lists.push_front(list);
@@ -232,7 +232,7 @@ impl Gather {
         self.carries.push_back(item);
     }
 
-    /// Runs to carry that fit one commit of `bytes_max`, at least one if there is any.
+    /// Dequeues the relocations that fit in one WAL batch of `bytes_max`, and at least one if any are queued.
     pub(crate) fn pop_carries(&mut self, bytes_max: usize) -> Vec<CarryItem> {
         let mut bytes = COMMIT_HEADER_BYTES;
         let mut taken = Vec::new();
@@ -246,7 +246,7 @@ impl Gather {
         taken
     }
 
-    /// Puts back what found no room, in its order.
+    /// Requeues relocations that did not fit in the WAL, preserving their order.
     pub(crate) fn put_back_carries(&mut self, items: Vec<CarryItem>) {
         for item in items.into_iter().rev() {
             self.carries.push_front(item);
@@ -261,22 +261,22 @@ impl Gather {
         self.lists.is_empty() && self.carries.is_empty()
     }
 
-    /// Bytes that no commit has taken.
+    /// Returns the queued bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Everything up to `seq` is to be made durable as soon as it is committed.
+    /// Requires an immediate fsync for all pending batches up to `seq`.
     pub(crate) fn make_urgent(&mut self, seq: u64) {
         self.urgent_upto = self.urgent_upto.max(seq.min(self.next_seq));
     }
 
-    /// The number of the last list, waiting or taken.
+    /// Returns the sequence number of the latest batch, whether still pending or not.
     pub(crate) fn last_seq(&self) -> u64 {
         self.next_seq
     }
 
-    /// Forgets everything of a shard that has gone down, so that nothing keeps its logs alive.
+    /// Drops all queued items at shutdown, so that they do not keep their logs alive.
     pub(crate) fn clear(&mut self) {
         self.lists.clear();
         self.carries.clear();

@@ -1,5 +1,5 @@
-//! Keeps a WAL file ready: zeroes new ones and rewrites the headers of freed ones, in the
-//! background, so that a switch of files costs no commit anything.
+//! Keeps the next WAL file ready by zero-filling new files and rewriting the headers of freed ones in the background,
+//! so that switching files delays no write.
 
 use std::rc::Rc;
 
@@ -12,8 +12,8 @@ use crate::error::StorageError;
 use crate::steps::Step;
 
 impl Wal {
-    /// Once `started` is triggered the rest of the first file is filled, and then one always kept ready:
-    /// so much writing would hold up a start.
+    /// Spawns the task that zero-fills the rest of the first file and then keeps one file ready. It waits for
+    /// `started`, because this much I/O would slow down startup.
     pub(crate) fn keep_from(self: &Rc<Self>, started: Shutdown) {
         let wal = Rc::clone(self);
         let keeping = async move {
@@ -21,7 +21,7 @@ impl Wal {
             wal.fill_first().await;
             wal.keep_ring().await;
         };
-        spawn("wal-keeper", keeping).detach();
+        spawn("wal-preallocator", keeping).detach();
     }
 
     async fn fill_first(&self) {
@@ -34,7 +34,7 @@ impl Wal {
                     step.rest().await;
                 }
                 Ok(None) => return,
-                Err(error) => fatal(&format!("the WAL ring cannot be kept: {error}")),
+                Err(error) => fatal(&format!("failed to prepare the next WAL file: {error}")),
             }
         }
     }
@@ -50,10 +50,10 @@ impl Wal {
                     match self.prepare_file(other).await {
                         Ok(()) => {}
                         Err(error) if grows && error.is_no_space() => {
-                            tracing::warn!(%error, "no room for another WAL file");
+                            tracing::warn!(%error, "not enough disk space for another WAL file");
                             self.ring.borrow_mut().not_prepared();
                         }
-                        Err(error) => fatal(&format!("the WAL ring cannot be kept: {error}")),
+                        Err(error) => fatal(&format!("failed to prepare the next WAL file: {error}")),
                     }
                     self.bells.work.notify_one();
                     self.bells.keep.notify_one();
@@ -62,20 +62,20 @@ impl Wal {
         }
     }
 
-    /// What may be appended before a file has to be free.
+    /// Returns the bytes that can be appended before a WAL file must be freed.
     pub(crate) fn left_for_appends(&self) -> u64 {
         self.ring.borrow().left_for_appends()
     }
 
-    /// Whether appends wait for a file to be freed.
+    /// Returns whether appends are waiting for a free WAL file.
     pub(crate) fn is_starved(&self) -> bool {
         self.turns.starved.get()
     }
 
-    /// How the next file is filled, of which so much is left. Appends wait for it in the end, and could take
-    /// `had` when that began.
+    /// Returns the pacing for zero-filling the next file, with `left` bytes to go. Appends will eventually block on
+    /// that file; `had` is their headroom at `began`, when filling started.
     fn step_of_filling(&self, left: u64, began: Instant, had: u64) -> Step {
-        // The first file after a start is small, and many may come back at once.
+        // The first file after startup is small, and many clients may reconnect at once.
         if self.is_starved() || self.stopping.get() || self.ring.borrow().is_first() {
             return Step::URGENT;
         }

@@ -1,11 +1,12 @@
-//! The write-ahead log of a shard: one for all its partitions.
+//! A shard's write-ahead log, shared by all its partitions.
 //!
-//! Owns the order of appends, the commits and how far they have come, the ring of files and the
-//! tail cache (whose memory is that of the commits). Knows a log only as a [`tenant`] to be told: where a
-//! run lies, that an end has moved. Segments and checkpoints are not its business.
+//! The WAL owns the order of appends, the WAL batches and their progress, the ring of files, and the tail cache, which
+//! reuses the batches' memory. It sees a log only as a [`listener`] to notify of extent locations and offset changes,
+//! and knows nothing about segment files or the contents of checkpoints.
 //!
-//! The way of a byte: [`gather`] holds it in its request's frame, [`commit`] copies it once into
-//! the commit when [`flusher`] says so, [`outgoing`] writes and syncs, [`progress`] moves the ends.
+//! Write path: [`write_queue`] holds the data in its request frame, [`batch`] copies it once into a WAL batch when the
+//! [`flusher`] decides to, [`writer`] writes and fsyncs it, and [`progress`] advances the written and durable
+//! positions.
 
 mod cache;
 pub(crate) mod commit;
@@ -51,17 +52,16 @@ use crate::config::StorageConfig;
 use crate::error::StorageError;
 use crate::ids::Generation;
 
-/// The number of a commit: what an append waits for. Tickets of one shard are ordered as its
-/// appends are.
+/// Sequence number of a WAL batch, used to wait for an append. Within a shard, sequence numbers follow append order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub(crate) u64);
 
-/// Where the stream of a WAL stands before its first commit of this process.
+/// The position of a WAL stream before this process writes its first batch.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct StreamStart {
     pub(crate) next_seq: u64,
     pub(crate) next_lsn: u64,
-    /// The commit before, if there is one.
+    /// LSN and header checksum of the previous batch, if there is one.
     pub(crate) before: Option<(u64, u32)>,
     pub(crate) durable_lsn: u64,
 }
@@ -83,8 +83,8 @@ pub(crate) struct Wal {
     outbox: Outbox,
     turns: Turns,
     chain: Cell<ChainState>,
-    /// The number of the checkpoint that counts, which every commit names: so a start can tell a
-    /// checkpoint that was torn when it was written from one that has rotted since.
+    /// Number of the last durable checkpoint. Every batch header records it, so that recovery can distinguish a torn
+    /// checkpoint from a corrupt one.
     checkpoint: Cell<u64>,
     metadata_next: Cell<u64>,
     stopping: Cell<bool>,
@@ -93,51 +93,52 @@ pub(crate) struct Wal {
     pub(crate) bells: Bells,
 }
 
-/// What the WAL's tasks, and those that wait for them, are woken with.
+/// Notifications that wake the WAL's tasks and their waiters.
 #[derive(Default)]
 pub(crate) struct Bells {
-    /// For the flusher: something was gathered, a slot or a file is free, or it shall stop.
+    /// Wakes the flusher: an item was queued, a write slot or file is free, or shutdown began.
     work: Notify,
-    /// For the tasks that write.
+    /// Wakes the writer tasks.
     leave: Notify,
-    /// For the ring's keeper.
+    /// Wakes the task that prepares WAL files.
     keep: Notify,
-    /// For those who wait for room.
+    /// Wakes appenders that are waiting for queue capacity.
     room: Notify,
-    /// For the timer of write-cached bytes.
+    /// Wakes the fsync timer for write-cached data.
     cached: Notify,
-    /// For write-behind: files are to be freed, a log has much outstanding, or a log start has moved.
+    /// Wakes the segment flush task: files must be freed, a log has much unflushed data, or a log start offset has
+    /// advanced.
     pub(crate) behind: Notify,
-    /// For the task that reminds those who wait for a commit.
+    /// Wakes the task that periodically wakes waiters.
     waiting: Notify,
-    /// For shutdown: the flusher has ended.
+    /// Signals to shutdown that the flusher has stopped.
     ended: Notify,
-    /// For those who must not wait for a file to be freed.
+    /// Signals that appends are blocked on a free file, for tasks that must not wait for one.
     starving: Notify,
-    /// Write-behind need not be rung whenever something has become durable.
+    /// Whether the segment flush task does not need a wakeup each time a batch becomes durable.
     pub(crate) behind_rests: Cell<bool>,
 }
 
-/// Which commits get a place in the ring when places are short.
+/// State that decides which batches get WAL space when it is scarce.
 #[derive(Default)]
 struct Turns {
-    /// Carries and lists take turns when both wait.
+    /// Whether the last batch held relocations. Relocations and appends alternate when both are queued.
     carried_last: Cell<bool>,
-    /// A checkpoint waits for what was appended up to this ticket.
+    /// A checkpoint is waiting for the batches up to this sequence number.
     drain_upto: Cell<u64>,
-    /// Up to this ticket nothing waits for a new file on a disk that has no room for one:
-    /// metadata and log starts, since they delete, and what came before them.
+    /// Batches up to this sequence number do not wait for a new file when the disk has no space for one. They are
+    /// metadata and log start changes, which free space, and everything queued before those.
     through_upto: Cell<u64>,
-    /// What was gathered finds no place in the ring.
+    /// Whether the next pending batch does not fit in the ring.
     starved: Cell<bool>,
 }
 
-/// The configuration's bounds, made to fit each other and the files.
+/// The configured limits, adjusted to fit each other and the WAL file size.
 pub(crate) struct Limits {
     commit_bytes_max: usize,
     commits_in_flight_max: usize,
     pub(crate) pending_bytes_max: usize,
-    /// The largest batch that an append may bring.
+    /// Maximum size of an appended record batch.
     pub(crate) body_bytes_max: usize,
     idle_cover: Duration,
     witness_interval: Duration,
@@ -149,7 +150,7 @@ impl Limits {
         Self {
             commit_bytes_max: config.commit_bytes_max.min(body_bytes_max),
             commits_in_flight_max: config.commits_in_flight_max.max(1),
-            // What waits has to fit the file that is kept for draining it.
+            // The queue must fit in the file that is reserved for draining it.
             pending_bytes_max: config
                 .pending_bytes_max
                 .min(body_bytes_max / file::usize_of(ring::FREEING_PART))
@@ -164,16 +165,16 @@ impl Limits {
 #[derive(Debug, Clone, Copy)]
 struct ChainState {
     before: Option<(u64, u32)>,
-    /// The end of the last commit that somebody may wait for.
+    /// End LSN of the last batch other than a no-op batch.
     last_end_lsn: u64,
-    /// The `durable_lsn` of the last commit built.
+    /// The `durable_lsn` in the header of the last batch built.
     told_durable_lsn: u64,
     told_checkpoint: u64,
     last_completes: u64,
 }
 
 impl Wal {
-    /// Makes the first file of this start on this shard and begins its stream.
+    /// Creates the shard's first WAL file of this generation and starts the WAL's tasks.
     pub(crate) async fn start(
         config: &StorageConfig,
         cluster_id: Uuid,
@@ -229,8 +230,8 @@ impl Wal {
         Ok(wal)
     }
 
-    /// Fixes an item's place in the order. `cached`: it is visible once it outlives the process, and
-    /// may stay unsynced so long; without, or if that is no time, its commit is synced at once.
+    /// Queues an item, fixing its order. With `cached`, the item is visible once it survives a process crash, and its
+    /// fsync may be deferred by that long. With `None` or zero, its WAL batch is fsynced immediately.
     pub(crate) fn push(&self, item: Item, cached: Option<Duration>) -> Ticket {
         let need = Need {
             urgent: cached.is_none_or(|delay| delay.is_zero()),
@@ -267,19 +268,19 @@ impl Wal {
         self.push(Item::Metadata { number, body }, None)
     }
 
-    /// The number that the next metadata entry will have.
+    /// Returns the number of the next metadata entry.
     pub(crate) fn metadata_next(&self) -> u64 {
         self.metadata_next.get()
     }
 
-    /// The ticket of the last log start or entry of metadata, while it is not durable. A full disk does not
-    /// hold it up.
+    /// Returns the sequence number of the last log start change or metadata entry, or `None` if it is durable. A full
+    /// disk does not block that batch.
     pub(crate) fn ticket_of_marks(&self) -> Option<Ticket> {
         let last = self.turns.through_upto.get();
         (last > self.progress.borrow().durable_ticket).then_some(Ticket(last))
     }
 
-    /// The same, while the metadata's entries below this number are not durable.
+    /// Like [`Self::ticket_of_marks`], but returns `None` once the metadata entries below `end` are durable.
     pub(crate) fn ticket_of_metadata(&self, end: u64) -> Option<Ticket> {
         let is_owed = self.progress.borrow().durable_metadata_end < end;
         self.ticket_of_marks().filter(|_| is_owed)
@@ -292,46 +293,46 @@ impl Wal {
         self.bells.work.notify_one();
     }
 
-    /// The ticket of everything appended so far.
+    /// Returns the sequence number that covers everything appended so far.
     pub(crate) fn last_ticket(&self) -> Ticket {
         Ticket(self.gather.borrow().last_seq())
     }
 
-    /// Where the last commit built ends.
+    /// Returns the end LSN of the last batch built.
     pub(crate) fn end_lsn(&self) -> u64 {
         self.ring.borrow().end_lsn()
     }
 
-    /// A checkpoint counts now: what it says of the WAL may be used.
+    /// Records that a checkpoint is durable, so that later batch headers reference it.
     pub(crate) fn set_checkpoint(&self, number: u64) {
         self.checkpoint.set(number);
         self.bells.work.notify_one();
     }
 
-    /// Everything that begins below is durable.
+    /// Returns the LSN below which all batches are durable.
     pub(crate) fn durable_lsn(&self) -> u64 {
         self.progress.borrow().durable_lsn
     }
 
-    /// Until the commit and all before it outlive the process: in the staging ring, or written.
+    /// Waits until this batch and all earlier ones survive a process crash, by being staged or written.
     pub(crate) fn written(self: &Rc<Self>, ticket: Ticket) -> Reached {
         self.stage_upto(ticket);
         Reached::new(self, ticket, false)
     }
 
-    /// Until the commit and all before it are durable. What was write-cached is synced for it.
+    /// Waits until this batch and all earlier ones are durable, forcing an fsync of write-cached data.
     pub(crate) fn durable(self: &Rc<Self>, ticket: Ticket) -> Reached {
         self.want_durable(ticket);
         Reached::new(self, ticket, true)
     }
 
-    /// When the commit that held the ticket came how far.
+    /// Returns when the batch was built, written and made durable.
     pub(crate) fn times_of(&self, ticket: Ticket) -> CommitTimes {
         self.times.of(ticket.0)
     }
 
-    /// Waits until what no commit has taken is below its bound, or appends are refused anyway.
-    /// Counts how often it had to.
+    /// Waits until the write queue is below its limit, or `refused` reports that appends are rejected anyway. Counts
+    /// each wait.
     pub(crate) async fn has_room(&self, refused: impl Fn() -> bool) {
         let is_full = || self.is_pending_full() && !refused();
         if !is_full() {
@@ -347,7 +348,7 @@ impl Wal {
         }
     }
 
-    /// Whether what no commit has taken is at its bound.
+    /// Returns whether the write queue is at its limit.
     pub(crate) fn is_pending_full(&self) -> bool {
         self.gather.borrow().bytes() >= self.limits.pending_bytes_max
     }
@@ -356,12 +357,12 @@ impl Wal {
         self.room_waits.get()
     }
 
-    /// The usual size of a WAL file.
+    /// Returns the size of a regular WAL file.
     pub(crate) fn file_bytes(&self) -> u64 {
         self.ring.borrow().file_bytes
     }
 
-    /// Whether freeing has the files that appends leave for it.
+    /// Returns whether the files reserved for freeing WAL space are all available.
     pub(crate) fn has_reserve(&self) -> bool {
         self.ring.borrow().spare() >= ring::KEEP_FOR_FREEING
     }
@@ -382,22 +383,23 @@ impl Wal {
         self.ring.borrow().replay_lsn_without_oldest()
     }
 
-    /// The oldest file's content is elsewhere, durably, and a durable checkpoint says so.
+    /// Frees the oldest file. Its data must be durable elsewhere, and a durable checkpoint must record that.
     pub(crate) fn free_oldest(&self) {
         self.ring.borrow_mut().free_oldest();
         self.bells.keep.notify_one();
         self.bells.work.notify_one();
     }
 
-    /// Appends are refused from now on, and those taken before may use what is kept for deletions.
+    /// Lets already accepted appends use the space reserved for deletions. Called when new appends start being
+    /// rejected.
     pub(crate) fn let_through(&self) {
         self.turns.through_upto.set(self.last_ticket().0);
         self.bells.room.notify_all();
         self.bells.work.notify_one();
     }
 
-    /// Makes everything appended so far durable, for a checkpoint: it may take space of the ring
-    /// that appends may not.
+    /// Makes everything appended so far durable, for a checkpoint. May use WAL space that is reserved for freeing
+    /// files.
     pub(crate) async fn drain(self: &Rc<Self>) -> Result<(), StorageError> {
         let ticket = self.last_ticket();
         self.turns
@@ -407,8 +409,8 @@ impl Wal {
         self.durable(ticket).await
     }
 
-    /// Waits until everything appended so far is durable; `false` if appends wait for a file to
-    /// be freed before that: then only whoever frees one can go on.
+    /// Waits until everything appended so far is durable. Returns `false` early if appends block on a free WAL file,
+    /// since only freeing one can then make progress.
     pub(crate) async fn durable_unless_starved(self: &Rc<Self>) -> Result<bool, StorageError> {
         let mut durable = std::pin::pin!(self.durable(self.last_ticket()));
         loop {
@@ -424,7 +426,7 @@ impl Wal {
         }
     }
 
-    /// Whether all commits in the file are durable. If not, what was write-cached is synced now.
+    /// Returns whether all batches in `file` are durable. If not, starts an fsync of write-cached data.
     pub(crate) fn settle(&self, file: &Rc<WalFile>) -> bool {
         let settled = self.progress.borrow().is_settled_in(file);
         if !settled {
@@ -433,14 +435,14 @@ impl Wal {
         settled
     }
 
-    /// The disk's reserve allows or forbids new files.
+    /// Allows or forbids new WAL files, according to the disk reserve.
     pub(crate) fn set_growth_stopped(&self, stopped: bool) {
         self.ring.borrow_mut().set_growth_stopped(stopped);
         self.bells.keep.notify_one();
         self.bells.work.notify_one();
     }
 
-    /// Takes what waits, makes it durable and ends. Nothing may be appended any more.
+    /// Writes and fsyncs all queued items, then stops the WAL. Nothing may be appended afterwards.
     pub(crate) async fn shutdown(&self) {
         self.stopping.set(true);
         self.gather.borrow_mut().make_urgent(u64::MAX);
@@ -474,29 +476,28 @@ impl Wal {
         self.stopping.get()
     }
 
-    /// How much of the tail cache's share others have now.
+    /// Sets how much of the tail cache's budget is lent out.
     pub(crate) fn lend_tail_cache(&self, bytes: usize) {
-        // It shrinks with the next commit, which is what makes it grow.
+        // No need to evict now: the cache only grows with the next batch, which also shrinks it.
         self.tail_cache.borrow_mut().lend(bytes);
     }
 
-    /// What the commits whose records are kept take of memory.
+    /// Returns the tail cache's memory usage in bytes.
     pub(crate) fn cached_bytes(&self) -> usize {
         self.tail_cache.borrow().bytes()
     }
 
-    /// Bytes that no commit has taken.
+    /// Returns the queued bytes that are not yet in a WAL batch.
     pub(crate) fn pending_bytes(&self) -> usize {
         self.gather.borrow().bytes()
     }
 
-    /// When the commits behind one that takes long hold this much, no other follows them.
+    /// Returns the limit on unwritten bytes behind a slow write. At the limit, no further batch is built.
     pub(crate) fn ahead_bytes_max(&self) -> usize {
         2 * self.limits.commits_in_flight_max * self.limits.commit_bytes_max
     }
 
-    /// The most that commits cost the tail cache which are not written: the last one may take a
-    /// whole file.
+    /// Returns the maximum tail cache memory used by unwritten batches. The last batch may be as large as a WAL file.
     pub(crate) fn unwritten_bytes_max(&self) -> usize {
         let last = file::usize_of(self.ring.borrow().file_bytes);
         cache::cost_max(self.ahead_bytes_max()) + cache::cost_of_one(last)
@@ -518,11 +519,11 @@ async fn make_staging(place: Option<StagingPlace>, shard: u16, bytes: usize) -> 
     Staging::create(&place.filter(|_| bytes > 0)?, shard, bytes).await
 }
 
-/// On a disk without room the first file may be as small as this: commits of deletions fit.
+/// Minimum size of the first WAL file on a full disk, enough to log deletions.
 const FIRST_FILE_BYTES_MIN: u64 = 64 << 10;
 
-/// The first file of a start, as large as it should be or as the disk has room for: on a full disk
-/// nothing is appended, but what is there is read and deleted.
+/// Creates the generation's first WAL file, halving its size until it fits on the disk. On a full disk appends are
+/// rejected, but reads and deletions must still work.
 async fn first_file(
     config: &StorageConfig,
     cluster_id: Uuid,
@@ -534,7 +535,7 @@ async fn first_file(
     loop {
         match WalFile::create(&dir, name, cluster_id, (bytes, Fill::Begun), start_lsn).await {
             Err(error) if error.is_no_space() && bytes > FIRST_FILE_BYTES_MIN => {
-                tracing::warn!(%error, bytes, "no room for the first WAL file: it is made smaller");
+                tracing::warn!(%error, bytes, "not enough disk space for the first WAL file; retrying with a smaller size");
                 bytes = (bytes / 2).next_multiple_of(crate::config::BLOCK);
                 bytes = bytes.max(FIRST_FILE_BYTES_MIN);
             }
@@ -547,8 +548,8 @@ impl std::fmt::Debug for Wal {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Wal")
             .field("ring", &self.ring.borrow())
-            .field("gathered_bytes", &self.gather.borrow().bytes())
-            .field("last_ticket", &self.last_ticket())
+            .field("queued_bytes", &self.gather.borrow().bytes())
+            .field("last_wal_seq", &self.last_ticket())
             .field("progress", &self.progress.borrow())
             .field("in_flight", &self.outbox.in_flight.get())
             .field("drain_upto", &self.turns.drain_upto.get())

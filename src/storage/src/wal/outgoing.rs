@@ -1,12 +1,11 @@
-//! Commits on their way to the disk, and what follows when they have got there.
+//! Writes and fsyncs WAL batches, and applies their completions.
 //!
-//! Where there is a staging ring, commits are built and kept there while `commits_in_flight_max`
-//! writes are under way, or linger while nobody waits for them to be on the disk; they then wait here
-//! and leave as one write.
+//! With a staging ring, batches are also built and staged while `commits_in_flight_max` writes are in flight, and they
+//! linger while no caller needs them on disk. Such batches are held here and later coalesced into one write.
 //!
-//! A commit in which nobody waits for durability is written and left unsynced until its time comes
-//! or another sync covers it. A failed write or sync ends the process: the kernel may have dropped
-//! the page, so there is no safe retry.
+//! A batch for which no caller needs durability is written without an fsync, until its deadline or until another fsync
+//! covers it. A failed write or fsync terminates the process: the kernel may have dropped the dirty pages, so a retry
+//! is not safe.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -26,25 +25,24 @@ use super::spacing::Spacing;
 use super::tenant::WalPosition;
 use super::{Ticket, Wal};
 
-/// So long a commit lingers that the staging ring has and nobody waits for on the disk: others are written
-/// with it then.
+/// Time that a staged batch that no caller needs on disk waits, so that later batches can share its write.
 const LINGER: Duration = Duration::from_millis(1);
 
-/// With more than this held none lingers: each takes whole blocks of the WAL.
+/// Maximum number of lingering batches, because each takes whole blocks of the WAL.
 const LINGERING_MAX: usize = 32;
 
-/// The commits that are built, and not yet written and synced.
+/// WAL batches that are built but not yet written and fsynced.
 pub(super) struct Outbox {
-    /// Commits that wait for their write, in their order; bounded as what is unwritten is.
+    /// Batches waiting for a write slot, in order. Bounded by the limit on unwritten bytes.
     pub(super) held: RefCell<VecDeque<Outgoing>>,
-    /// Commits that a task is to write now.
+    /// Writes that are ready for a writer task.
     leaving: RefCell<VecDeque<Outgoing>>,
     pub(super) in_flight: Cell<usize>,
     pub(super) spacing: Spacing,
     pub(super) spares: RefCell<Spares>,
-    /// A timer runs for the held commits that linger.
+    /// Whether the linger timer is running.
     lingers: Cell<bool>,
-    /// When the first write-cached bytes have to be synced.
+    /// Deadline for fsyncing the oldest write-cached data.
     pub(super) cached_due: Cell<Option<Instant>>,
 }
 
@@ -62,12 +60,12 @@ impl Outbox {
     }
 }
 
-/// What one write brings to the disk: a commit, or some that follow each other.
+/// One disk write: a WAL batch, or several consecutive ones.
 pub(super) struct Outgoing {
     pub(super) ids: RangeInclusive<u64>,
     pub(super) placement: Placement,
     pub(super) buf: SharedBuf,
-    /// One operation for write and sync.
+    /// Whether to write and fsync in a single operation.
     pub(super) at_once: bool,
     pub(super) built: Instant,
 }
@@ -82,7 +80,7 @@ impl Outgoing {
             && self.end_position() == next.placement.position
     }
 
-    /// One write in place of many, for a copy.
+    /// Coalesces consecutive writes into one, at the cost of a copy.
     fn together(mut parts: Vec<Self>) -> Option<Self> {
         if parts.len() < 2 {
             return parts.pop();
@@ -102,7 +100,7 @@ impl Outgoing {
 }
 
 impl Wal {
-    /// Has the commit written, at once or when one before it has been; with others, if it may linger.
+    /// Submits a batch for writing. It is held while all write slots are busy or while it lingers.
     pub(super) fn send(self: &Rc<Self>, outgoing: Outgoing) {
         if self.ring.borrow().wants_keeper() {
             self.bells.keep.notify_one();
@@ -111,7 +109,7 @@ impl Wal {
         self.carry_out_held();
     }
 
-    /// What is held after that leaves as soon as a write has ended, or when it has lingered.
+    /// Hands held batches to the writer tasks. The rest are submitted when a write completes or their linger time ends.
     fn carry_out_held(self: &Rc<Self>) {
         while self.outbox.in_flight.get() < self.limits.commits_in_flight_max
             && let Some(next) = self.next_due()
@@ -122,7 +120,7 @@ impl Wal {
         }
     }
 
-    /// Writes what leaves, for ever: as many tasks do as commits may be under way.
+    /// Runs a writer task until shutdown. There is one such task per allowed in-flight write.
     pub(super) async fn carry_out(self: Rc<Self>) {
         loop {
             let rung = self.bells.leave.notified();
@@ -143,7 +141,7 @@ impl Wal {
         }
     }
 
-    /// What is held, unless it lingers.
+    /// Returns the next write, unless the held batches are lingering.
     fn next_due(self: &Rc<Self>) -> Option<Outgoing> {
         let Some(until) = self.lingers_until() else {
             return self.next_held();
@@ -154,8 +152,8 @@ impl Wal {
         None
     }
 
-    /// Until when what is held is in nobody's way: the staging ring has it, it is little, and nobody
-    /// waits for it on the disk.
+    /// Returns the time until which the held batches may linger: they must be staged, small, and not needed on disk by
+    /// any caller.
     fn lingers_until(&self) -> Option<Instant> {
         let held = self.outbox.held.borrow();
         let first = held.front()?;
@@ -173,7 +171,7 @@ impl Wal {
         self.carry_out_held();
     }
 
-    /// The commits that have waited longest, as many as one write takes.
+    /// Dequeues the oldest held batches, as many as fit in one write.
     fn next_held(&self) -> Option<Outgoing> {
         let mut held = self.outbox.held.borrow_mut();
         if held.len() < 2 {
@@ -231,14 +229,14 @@ impl Wal {
         self.outbox.spacing.came_through(began);
     }
 
-    /// Has the staging ring take what is built, if somebody waits for no more than that.
+    /// Copies built batches to the staging ring, if a caller only needs them to survive a process crash.
     pub(super) fn stage_if_wanted(&self) {
         if self.staging.is_some() && self.progress.borrow().wants_staging() {
             self.stage();
         }
     }
 
-    /// The same for whoever is about to wait for a commit that is built already.
+    /// Copies built batches to the staging ring for a caller that is about to wait for an already built batch.
     pub(super) fn stage_upto(&self, ticket: Ticket) {
         let is_built = self.chain.get().last_completes >= ticket.0;
         if is_built && self.progress.borrow().written_ticket < ticket.0 {
@@ -253,8 +251,8 @@ impl Wal {
         self.tell(advance);
     }
 
-    /// Syncs the commits, and with them all that has been written, if somebody waits for one of them
-    /// and no sync that began after its write is on its way.
+    /// Fsyncs these batches, along with everything else written to their files, if durability was requested for one of
+    /// them and no fsync issued after its write is in flight.
     async fn sync_if_wanted(&self, ids: RangeInclusive<u64>) {
         let begun = {
             let mut progress = self.progress.borrow_mut();
@@ -277,7 +275,7 @@ impl Wal {
         self.bells.work.notify_one();
     }
 
-    /// First every end moves, then the observers see all of them, then waiters wake.
+    /// Applies progress in order: first all log offsets advance, then observers are notified, then waiters are woken.
     fn tell(&self, advance: Advance) {
         for touched in &advance.written {
             if let Some(end) = touched.end {
@@ -301,7 +299,7 @@ impl Wal {
         for touched in &advance.written {
             touched.log.observe();
         }
-        // Write-cached commits may be long before they are durable, and are memory until then.
+        // Shrink the tail cache after writes too: write-cached batches may not become durable for a long time.
         let any_written = !advance.written.is_empty();
         let mut any_durable = false;
         for flight in advance.durable {
@@ -344,7 +342,7 @@ impl Wal {
         }
     }
 
-    /// Somebody waits for the ticket to be durable, write-cached or not.
+    /// Requests that this batch be made durable now, even if it is write-cached.
     pub(super) fn want_durable(self: &Wal, ticket: Ticket) {
         if ticket.0 > self.chain.get().last_completes {
             return self.gather.borrow_mut().make_urgent(ticket.0);
@@ -362,20 +360,20 @@ impl Wal {
         }
     }
 
-    /// Has the timer's task sync what is wanted: it holds no borrow and may await.
+    /// Makes the timer task issue the requested fsync, since that task holds no borrow and can await.
     fn cached_now(&self) {
         self.outbox.cached_due.set(Some(tailwater_shards::now()));
         self.bells.cached.notify_one();
     }
 
-    /// Everything built or waiting is to be made durable now.
+    /// Requests an immediate fsync of all built and queued batches.
     pub(super) fn sync_everything(&self) {
         let last = self.progress.borrow().last_id();
         self.progress.borrow_mut().sync_wanted = last;
         self.cached_now();
     }
 
-    /// Syncs write-cached commits when the first of them comes due.
+    /// Fsyncs write-cached batches when the earliest deadline is reached.
     pub(super) async fn sync_cached(self: Rc<Self>) {
         while !self.stopped.get() {
             let rung = self.bells.cached.notified();

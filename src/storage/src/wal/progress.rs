@@ -1,11 +1,11 @@
-//! How far the WAL has come: the commits that are not durable yet, the contiguous prefixes of
-//! those that outlive the process and those durable, and who waits for them.
+//! Tracks the WAL batches that are not durable yet, the contiguous written and durable prefixes, and the tasks that
+//! wait for them. This module does no I/O.
 //!
-//! A commit outlives the process when its write has ended, or when the staging ring has it: that is
-//! what "written" means to everybody above.
+//! A batch survives a process crash once its write has completed or it is in the staging ring. Higher layers call both
+//! states "written".
 //!
-//! Plain state, no I/O. Invariant: the durable prefix never passes the written one, and neither
-//! passes a commit that has not got there itself, whatever came back from the disk first.
+//! Invariant: the durable prefix never passes the written prefix, and neither passes a batch that has not reached that
+//! state, regardless of the order in which I/O completes.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -21,48 +21,48 @@ use super::file::WalFile;
 use super::gather::CarryItem;
 use super::tenant::Tenant;
 
-/// A log whose end moves when its commit does.
+/// The change to one log that takes effect when a WAL batch completes.
 #[derive(Clone)]
 pub(crate) struct Touched {
     pub(crate) log: Rc<dyn Tenant>,
-    /// Set for runs; a log start moves no end.
+    /// The log's new end offset, set only for extents.
     pub(crate) end: Option<i64>,
-    /// Set for log starts.
+    /// The new log start offset, set only for log start entries.
     pub(crate) log_start: Option<i64>,
-    /// The run's bytes.
+    /// Size of the extent in bytes.
     pub(crate) bytes: u64,
 }
 
-/// Where a carried run is once its commit is durable.
+/// The new location of a relocated extent, effective once its WAL batch is durable.
 pub(crate) struct CarriedTo {
     pub(crate) item: CarryItem,
     pub(crate) position: u64,
     pub(crate) mem: bytes::Bytes,
-    /// What that is a part of.
+    /// The batch memory that `mem` is a slice of.
     pub(crate) memory: Memory,
 }
 
-/// A commit between its building and its durability.
+/// A WAL batch that is built but not yet durable.
 pub(crate) struct Flight {
     pub(crate) id: u64,
-    /// The ticket that is served when the prefix includes this commit.
+    /// The sequence number that is reached once the prefix includes this batch.
     pub(crate) completes: u64,
     pub(crate) lsn: u64,
     pub(crate) end_lsn: u64,
     pub(crate) file: Rc<WalFile>,
     pub(crate) touched: SmallVec<[Touched; 1]>,
     pub(crate) carried: Vec<CarriedTo>,
-    /// The metadata entries in it end below this number; 0: there are none.
+    /// All metadata entries in the batch have numbers below this; 0 if it has none.
     pub(crate) metadata_end: u64,
-    /// Its bytes, until it is written: what the staging ring takes.
+    /// The encoded batch, kept for the staging ring until it is written.
     pub(crate) unwritten: Option<SharedBuf>,
-    /// Somebody waits for no more than that it outlives the process.
+    /// Whether a caller only needs the batch to survive a process crash.
     pub(crate) cached: bool,
-    /// The staging ring has it.
+    /// Whether the batch is in the staging ring.
     pub(crate) staged: bool,
-    /// Its write has ended.
+    /// Whether the batch's write has completed.
     pub(crate) written: bool,
-    /// A sync that was submitted after the write has ended is on its way or done.
+    /// Whether an fsync submitted after the write completed is in flight or done.
     pub(crate) covered: bool,
     pub(crate) durable: bool,
 }
@@ -73,10 +73,10 @@ impl Flight {
     }
 }
 
-/// Whom a commit wakes: mostly few.
+/// The tasks woken by a WAL batch, usually few.
 type Wakers = SmallVec<[Waker; 8]>;
 
-/// What an advance of a prefix has to tell, once no state is borrowed any more.
+/// Notifications to deliver after a prefix advances, once no state is borrowed.
 #[derive(Default)]
 pub(crate) struct Advance {
     pub(crate) written: SmallVec<[Touched; 1]>,
@@ -85,11 +85,11 @@ pub(crate) struct Advance {
     pub(crate) durable_ticket: u64,
 }
 
-/// Tasks that wait for a ticket.
+/// Tasks waiting for a WAL sequence number.
 #[derive(Default)]
 pub(crate) struct Waiters {
     next_id: u64,
-    /// By ticket, then by who came first: nearly always whoever comes waits for the last.
+    /// Sorted by sequence number, then by arrival. New waiters almost always go to the back.
     waiting: VecDeque<Waiter>,
 }
 
@@ -107,7 +107,7 @@ impl Waiters {
             .binary_search_by_key(&place, |waiter| waiter.place)
     }
 
-    /// Registers a waker, or renews it under the id it got.
+    /// Registers a waker, or updates the one registered under `id`. Returns the waiter's ID.
     pub(crate) fn register(&mut self, ticket: u64, id: Option<u64>, waker: &Waker) -> u64 {
         let id = id.unwrap_or_else(|| {
             self.next_id += 1;
@@ -132,7 +132,7 @@ impl Waiters {
     }
 
     pub(crate) fn forget(&mut self, ticket: u64, id: u64) {
-        // Mostly it has been woken, with all before it.
+        // Fast path: usually the waiter has already been woken and removed, with all earlier ones.
         if self
             .waiting
             .front()
@@ -156,18 +156,18 @@ impl Waiters {
 
 #[derive(Default)]
 pub(crate) struct Progress {
-    /// In the order of their LSNs; those at the front leave when they are durable.
+    /// Batches in LSN order. They are removed from the front once durable.
     flights: VecDeque<Flight>,
-    /// How many at the front are in the prefix of those that outlive the process.
+    /// Number of leading batches that survive a process crash.
     kept_prefix: usize,
-    /// How many at the front are on the disk: no more than those.
+    /// Number of leading batches whose writes have completed. Never exceeds `kept_prefix`.
     written_prefix: usize,
     pub(crate) written_ticket: u64,
     pub(crate) durable_ticket: u64,
     pub(crate) durable_lsn: u64,
-    /// The end of the metadata that this process has made durable.
+    /// This process has made the metadata entries below this number durable.
     pub(crate) durable_metadata_end: u64,
-    /// Commits up to this id are to be synced as soon as they are written.
+    /// Batches up to this ID are fsynced as soon as they are written.
     pub(crate) sync_wanted: u64,
     next_id: u64,
     pub(crate) written_waiters: Waiters,
@@ -179,7 +179,7 @@ impl std::fmt::Debug for Progress {
         let flight = |f: &Flight| (f.id, f.completes, f.written, f.covered, f.durable);
         let flights: Vec<_> = self.flights.iter().map(flight).collect();
         f.debug_struct("Progress")
-            .field("flights", &flights)
+            .field("in_flight_batches", &flights)
             .field("written", &self.written_ticket)
             .field("durable", &self.durable_ticket)
             .field("durable_lsn", &self.durable_lsn)
@@ -189,7 +189,7 @@ impl std::fmt::Debug for Progress {
 }
 
 impl Progress {
-    /// Nothing is on its way, and everything below the LSN is durable.
+    /// Creates the state of a WAL that is durable up to `durable_lsn` and has nothing in flight.
     pub(crate) fn from_lsn(durable_lsn: u64) -> Self {
         Self {
             durable_lsn,
@@ -210,43 +210,42 @@ impl Progress {
         if let Some(last) = self.flights.back() {
             assert!(
                 flight.id > last.id && flight.lsn >= last.end_lsn,
-                "commits are built in order"
+                "WAL batches must be built in LSN order"
             );
         }
         self.flights.push_back(flight);
     }
 
-    /// Whether everything committed is durable.
+    /// Returns whether all built batches are durable.
     pub(crate) fn is_settled(&self) -> bool {
         self.flights.is_empty()
     }
 
-    /// Where the first commit begins whose write has not ended. What lies from there on is only in
-    /// memory.
+    /// Returns the LSN of the first batch whose write has not completed. Data from there on may exist only in memory.
     pub(crate) fn unwritten_lsn(&self) -> Option<u64> {
         self.flights.get(self.written_prefix).map(|f| f.lsn)
     }
 
-    /// From the first commit whose write has not ended to the last one.
+    /// Returns the LSN distance from the first unwritten batch to the end of the last batch.
     pub(crate) fn unwritten_bytes(&self) -> u64 {
         let last = self.flights.back().map(|f| f.end_lsn);
         let first = self.unwritten_lsn();
         last.zip(first).map_or(0, |(last, first)| last - first)
     }
 
-    /// Whether somebody waits for a commit to outlive the process that does not yet.
+    /// Returns whether a caller is waiting for a batch to survive a process crash.
     pub(crate) fn wants_staging(&self) -> bool {
         let mut waiting = self.flights.range(self.kept_prefix..);
         !self.written_waiters.is_empty() || waiting.any(|flight| flight.cached)
     }
 
-    /// Whether the staging ring has every commit from that one on, and nobody wants one durable.
+    /// Returns whether all batches from `id` on are staged and no fsync has been requested for them.
     pub(crate) fn is_only_kept_from(&self, id: u64) -> bool {
         self.flights.back().is_some_and(|last| last.staged) && id > self.sync_wanted
     }
 
-    /// Has `put` copy commits to the staging ring, in their order, until one does not fit. It gets
-    /// the first LSN whose place is taken, and the commit's own.
+    /// Stages batches in order with `put` until one does not fit. `put` receives the first unwritten LSN, which it must
+    /// not overwrite, and the batch's LSN and bytes.
     pub(crate) fn stage(&mut self, put: impl Fn(u64, u64, &[u8]) -> bool) -> Advance {
         let Some(unwritten_lsn) = self.unwritten_lsn() else {
             return Advance::default();
@@ -263,7 +262,7 @@ impl Progress {
         self.advance()
     }
 
-    /// Whether nothing that lies in the file is on its way.
+    /// Returns whether all batches in `file` are durable.
     pub(crate) fn is_settled_in(&self, file: &Rc<WalFile>) -> bool {
         !self
             .flights
@@ -271,19 +270,19 @@ impl Progress {
             .any(|flight| Rc::ptr_eq(&flight.file, file))
     }
 
-    /// Whether a commit in the file is durable with all before it, or none is on its way.
+    /// Returns whether the durable prefix extends into `file`, or the file has no batch in flight.
     pub(crate) fn has_durable_in(&self, file: &Rc<WalFile>) -> bool {
         self.durable_lsn > file.start_lsn.get() || self.is_settled_in(file)
     }
 
-    /// Whether a commit waits for a sync that nothing has asked for yet.
+    /// Returns whether some batch has no fsync requested yet.
     pub(crate) fn has_unsynced_behind(&self) -> bool {
         self.flights
             .iter()
             .any(|flight| flight.id > self.sync_wanted)
     }
 
-    /// The write of those commits has ended, and with `durable` its sync too.
+    /// Records that the write of these batches has completed, and with `durable` their fsync too.
     pub(crate) fn written(&mut self, ids: RangeInclusive<u64>, durable: bool) -> Advance {
         let first = self
             .flights
@@ -298,7 +297,7 @@ impl Progress {
         self.advance()
     }
 
-    /// A sync submitted now covers what has been written: those commits, and their files.
+    /// Marks the written batches that an fsync submitted now covers. Returns their IDs and the files to fsync.
     pub(crate) fn begin_sync(&mut self, for_id: u64) -> Option<(Vec<u64>, Vec<Rc<WalFile>>)> {
         let mut files: Vec<Rc<WalFile>> = Vec::new();
         let wanted = |flight: &&Flight| flight.id <= for_id && flight.written && !flight.covered;
@@ -324,7 +323,7 @@ impl Progress {
         Some((ids, files))
     }
 
-    /// That sync has ended.
+    /// Records that the fsync for these batches has completed.
     pub(crate) fn end_sync(&mut self, ids: &[u64]) -> Advance {
         if planted::is(Planted::SyncCoversLaterWrites) {
             self.flights
@@ -354,8 +353,8 @@ impl Progress {
             self.written_prefix += 1;
         }
         while self.flights.front().is_some_and(|flight| flight.durable) {
-            let flight = self.flights.pop_front().expect("looked at just now");
-            assert!(self.written_prefix > 0, "what is durable was written");
+            let flight = self.flights.pop_front().expect("front element was just checked");
+            assert!(self.written_prefix > 0, "a durable batch must have been written");
             self.written_prefix -= 1;
             self.kept_prefix -= 1;
             self.durable_ticket = flight.completes;
@@ -371,7 +370,7 @@ impl Progress {
         advance
     }
 
-    /// Asks for a sync of the commit that serves `ticket`, if it has been built. Returns its id.
+    /// Requests an fsync of the batch that completes this sequence number, if it is built. Returns the batch's ID.
     pub(crate) fn want_sync_of(&mut self, ticket: u64) -> Option<u64> {
         let flight = self
             .flights
@@ -382,7 +381,7 @@ impl Progress {
         Some(id)
     }
 
-    /// Forgets the commits of a shard that has gone down.
+    /// Drops all batches at shutdown, and returns the wakers of the remaining waiters.
     pub(crate) fn clear(&mut self) -> Vec<Waker> {
         self.flights.clear();
         self.written_prefix = 0;
@@ -390,7 +389,7 @@ impl Progress {
         self.wakers().collect()
     }
 
-    /// The wakers of all tasks that wait for a commit.
+    /// Returns the wakers of all waiting tasks.
     pub(crate) fn wakers(&self) -> impl Iterator<Item = Waker> {
         let all = self
             .written_waiters

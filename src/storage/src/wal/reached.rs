@@ -1,4 +1,4 @@
-//! The wait for a commit.
+//! The future for waiting on a WAL batch.
 
 use std::pin::Pin;
 use std::rc::Rc;
@@ -10,19 +10,20 @@ use tailwater_shards::timeout;
 use super::{Ticket, Wal};
 use crate::error::StorageError;
 
-/// A wait until a commit and all before it have come so far; see
+/// A future that resolves when a WAL batch and all earlier ones are written or durable. See
 /// [`Storage::written`](crate::Storage::written) and [`Storage::durable`](crate::Storage::durable).
-#[must_use = "it waits only when it is awaited"]
+#[must_use = "futures do nothing unless awaited"]
 pub struct Reached {
     wal: Rc<Wal>,
     ticket: u64,
     durable: bool,
-    /// Its place among those who wait.
+    /// ID in the waiter list, once registered.
     id: Option<u64>,
 }
 
 impl Reached {
-    /// Waiters are woken this often, so that one with a deadline needs a timer only when that is near.
+    /// Interval at which all waiters are woken, so that a waiter with a deadline needs its own timer only when the
+    /// deadline is near.
     pub const REMINDER: Duration = Duration::from_secs(1);
 
     pub(super) fn new(wal: &Rc<Wal>, ticket: Ticket, durable: bool) -> Self {
@@ -74,7 +75,7 @@ impl Drop for Reached {
 }
 
 impl Wal {
-    /// Upholds [`Reached::REMINDER`]: one timer in place of one for each request.
+    /// Wakes all waiters every [`Reached::REMINDER`], using one timer instead of one per request.
     pub(super) async fn remind(self: Rc<Self>) {
         while !self.stopped.get() {
             let wakers: Vec<_> = self.progress.borrow().wakers().collect();

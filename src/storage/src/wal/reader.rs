@@ -1,4 +1,4 @@
-//! Reads a WAL file of the past, in large pieces, and survives blocks that cannot be read.
+//! Reads a previous generation's WAL file in large chunks, tolerating unreadable blocks.
 #![deny(clippy::indexing_slicing)]
 
 use std::path::PathBuf;
@@ -13,24 +13,25 @@ use crate::patience::Patience;
 
 const WINDOW_BYTES: u64 = 1 << 20;
 
-/// An open WAL file of a past generation.
+/// An open WAL file of a previous generation.
 pub(crate) struct OldFile {
     pub(crate) name: WalName,
     pub(crate) path: PathBuf,
     pub(crate) start_lsn: u64,
-    /// As its header says; what is really there may be less.
+    /// File size according to the header. The actual file may be shorter.
     pub(crate) bytes: u64,
-    /// As much of `bytes` as is there: nothing is looked for beyond.
+    /// The lesser of `bytes` and the actual file size. Nothing beyond it is read.
     there: u64,
     pub(crate) file: File,
-    /// Why its header does not hold: then its first commit told what belongs there.
+    /// Why the header is invalid, if it is. The LSN range was then derived from the first batch.
     pub(crate) header_damage: Option<&'static str>,
     window: Option<(u64, Bytes)>,
     patience: Patience,
 }
 
 impl OldFile {
-    /// `bytes` is more than a block, and LSNs reach its end; `size` is what the file has.
+    /// Creates a reader. `bytes` must exceed one block, and the end LSN must not overflow. `size` is the actual file
+    /// size.
     pub(crate) fn new(
         name: WalName,
         path: PathBuf,
@@ -52,7 +53,7 @@ impl OldFile {
         }
     }
 
-    /// Writes blocks that the process before had not come to.
+    /// Writes blocks that the previous process did not get to write.
     pub(crate) async fn write(&mut self, position: u64, blocks: &SharedBuf) -> std::io::Result<()> {
         self.window = None;
         self.file
@@ -64,7 +65,8 @@ impl OldFile {
         self.start_lsn + (self.bytes - BLOCK)
     }
 
-    /// Where the search for commits ends: a header may claim more than could ever be read.
+    /// Returns the LSN at which the search for batches stops. It is based on the actual size, because a header may
+    /// declare an impossibly large file.
     pub(crate) fn search_end(&self) -> u64 {
         self.start_lsn + self.there.saturating_sub(BLOCK)
     }
@@ -77,7 +79,7 @@ impl OldFile {
         (self.start_lsn..self.end_lsn()).contains(&lsn)
     }
 
-    /// `len` bytes at an aligned position; `None` where they cannot be read or are not there.
+    /// Reads `len` bytes at an aligned position. Returns `None` if they are unreadable or past the end of the file.
     pub(crate) async fn at(&mut self, position: u64, len: usize) -> Option<Bytes> {
         if let Some((begin, bytes)) = &self.window
             && let Some(from) = position.checked_sub(*begin)
@@ -97,14 +99,14 @@ impl OldFile {
             self.window = Some((position, bytes.clone()));
             return (bytes.len() >= len).then(|| bytes.slice(..len));
         }
-        // Some block of the window cannot be read: only those asked for count.
+        // Some block in the window is unreadable. Retry with only the requested blocks.
         let exact = len.next_multiple_of(BLOCK_BYTES);
         let read = self.patience.read(&self.file, &self.path, position, exact);
         let bytes = read.await.ok()?;
         (bytes.len() >= len).then(|| bytes.slice(..len))
     }
 
-    /// The commit header that belongs at this LSN, with its checksum; `None` for anything else.
+    /// Returns the batch header at `lsn` with its checksum, or `None` if it is invalid or stale.
     pub(crate) async fn header_at(&mut self, lsn: u64) -> Option<(CommitHeader, u32)> {
         let block = self.at(self.position_of(lsn), COMMIT_HEADER_BYTES).await?;
         let (header, sum) = CommitHeader::decode(&block)?;
@@ -117,9 +119,8 @@ impl OldFile {
         fits.then_some((header, sum))
     }
 
-    /// Whether nothing was written where a commit at this LSN would begin: there are zeros, or what
-    /// an earlier use of the file has left, which holds and has another LSN. What cannot be read may
-    /// be anything.
+    /// Returns whether no batch was written at `lsn`: the block is all zeros, or has a valid header left by an earlier
+    /// use of the file. An unreadable block is not considered unused.
     pub(crate) async fn is_unused(&mut self, lsn: u64) -> bool {
         let block = self.at(self.position_of(lsn), BLOCK_BYTES).await;
         block.is_some_and(|block| {
@@ -127,7 +128,7 @@ impl OldFile {
         })
     }
 
-    /// The whole commit of a header that was found.
+    /// Reads the whole batch for a header.
     pub(crate) async fn commit(&mut self, header: &CommitHeader) -> Option<Bytes> {
         let len = usize::try_from(header.length).ok()?;
         self.at(self.position_of(header.lsn), len).await

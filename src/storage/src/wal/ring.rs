@@ -1,8 +1,8 @@
-//! The ring of a shard's WAL files: those in use, those ready to be, those just freed.
+//! The ring of a shard's WAL files: those in use, those ready for use, and those just freed. This module does no I/O.
 //!
-//! Plain state, no I/O. A commit lies in one file; when it does not fit the current one, the next
-//! ready file becomes current, whose header says where it begins and is durable already. Some
-//! files are kept for what freeing one takes, without which a full ring could never be freed.
+//! A WAL batch never spans files. If it does not fit in the current file, the next ready file becomes current; its
+//! header, with its start LSN, is already durable. Some files are reserved for the writes needed to free a file,
+//! because a full ring could otherwise never be freed.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -12,43 +12,42 @@ use tailwater_shards::planted::{self, Planted};
 use super::file::WalFile;
 use crate::config::{BLOCK, StorageConfig, WAL_FILES_MIN};
 
-/// From this part of what appends may take of the WAL on, files are freed.
+/// WAL usage, as a percentage of the space available to appends, at which files start being freed.
 pub(crate) const FREE_FROM_PERCENT: u64 = 50;
-/// From here on, without letting others run in between.
+/// WAL usage percentage at which files are freed without pacing or yielding.
 pub(crate) const HURRY_FROM_PERCENT: u64 = 75;
 
-/// Where a commit goes.
+/// The location assigned to a WAL batch.
 pub(crate) struct Placement {
     pub(crate) file: Rc<WalFile>,
     pub(crate) position: u64,
     pub(crate) lsn: u64,
 }
 
-/// To free a file takes two things that take space themselves: carrying its small tails, and a
-/// checkpoint, for which all that has been appended must be durable. Each of them is bounded by a
-/// [`FREEING_PART`] of a file, so freeing one gains more than it takes. Appends leave three files
-/// for it.
+/// Number of files that appends leave for freeing WAL space. Freeing a file itself writes to the WAL: it relocates
+/// small extents, and it drains the write queue for a checkpoint. Each of these is limited to 1/[`FREEING_PART`] of a
+/// file, so freeing gains more space than it uses.
 pub(crate) const KEEP_FOR_FREEING: usize = 3;
 
-/// What wants a place, and so what has to stay for others.
+/// The purpose of a WAL batch, which determines the reserves that it may use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum For {
-    /// Appends leave [`KEEP_FOR_FREEING`] files, and half a file at hand.
+    /// Appends, which must leave [`KEEP_FOR_FREEING`] files and half a file of already allocated space.
     Appends,
-    /// Deletions on a disk where no new file may be made, with what was appended before them: of
-    /// the half file that appends leave they leave a quarter, for freeing.
+    /// Deletions, and the appends queued before them, when no new file may be created. They may use the half file that
+    /// appends leave, except for a quarter of it that is kept for freeing.
     MakingRoom,
-    /// What freeing a file takes.
+    /// Writes needed to free a file.
     Freeing,
 }
 
-/// The part of a file that carrying may take, and the part that appends may wait with.
+/// Divisor of the file size that limits both the relocated bytes per freed file and the write queue.
 pub(crate) const FREEING_PART: u64 = 4;
 
 pub(crate) struct Ring {
     /// Oldest first; the last is the current one.
     in_use: VecDeque<Rc<WalFile>>,
-    /// Headers durable, in the order of their start LSNs.
+    /// Files with durable headers, in start LSN order.
     ready: VecDeque<Rc<WalFile>>,
     freed: Vec<Rc<WalFile>>,
     position: u64,
@@ -57,22 +56,22 @@ pub(crate) struct Ring {
     bytes_max: u64,
     next_seq: u64,
     next_start_lsn: u64,
-    /// A file is being made or its header rewritten.
+    /// Whether a file is being created or recycled.
     preparing: bool,
-    /// The disk's reserve forbids new files.
+    /// Whether the disk reserve forbids new files.
     growth_stopped: bool,
-    /// And there was not even room for one.
+    /// Whether creating a file failed for lack of disk space.
     growth_failed: bool,
 }
 
-/// What the keeper of the ring is to do next.
+/// The next action of the task that prepares WAL files.
 pub(crate) enum Prepare {
     /// Rewrite the header of a freed file.
     Recycle {
         file: Rc<WalFile>,
         start_lsn: u64,
     },
-    /// Make a new file.
+    /// Create a new file.
     Create {
         seq: u64,
         bytes: u64,
@@ -121,7 +120,7 @@ impl Ring {
         self.in_use.back().expect("one file is always current")
     }
 
-    /// Where the next commit lies in that file: behind its end, if it is not the current one any more.
+    /// Returns the write position in `file`, or the file's size if it is no longer current.
     pub(crate) fn position_in(&self, file: &Rc<WalFile>) -> u64 {
         match Rc::ptr_eq(file, self.current()) {
             true => self.position,
@@ -129,33 +128,33 @@ impl Ring {
         }
     }
 
-    /// Whether the current file is the first of this start, which is smaller than the others.
+    /// Returns whether the current file is the generation's first, which is smaller than the others.
     pub(crate) fn is_first(&self) -> bool {
         self.current().bytes < self.file_bytes
     }
 
-    /// What is left of the current file.
+    /// Returns the free bytes in the current file.
     fn left_in_current(&self) -> u64 {
         self.current().bytes - self.position
     }
 
-    /// What appends may take of it before they wait for the next one: they leave half a file at hand.
+    /// Returns the bytes that appends can use before they need the next file. They leave half a file in reserve.
     pub(crate) fn left_without_next(&self) -> u64 {
         let file = self.file_bytes.min(self.current().bytes);
         self.left_in_current().saturating_sub(file / 2)
     }
 
-    /// Whether `len` bytes find a place in the current file.
+    /// Returns whether `len` bytes fit in the current file.
     pub(crate) fn fits_current(&self, len: u64) -> bool {
         self.position + len <= self.current().bytes
     }
 
-    /// Whether there is room for `len` bytes where the current file is still being filled.
+    /// Returns whether `len` bytes fit in the current file but reach into the part that is not zero-filled yet.
     pub(crate) fn awaits_zeros(&self, len: u64) -> bool {
         self.fits_current(len) && !self.current().is_filled_upto(self.position + len)
     }
 
-    /// A place for `len` bytes, or `None` until a file is freed or ready, or filled so far.
+    /// Allocates `len` bytes. Returns `None` if the caller must wait for a file to be freed, prepared or zero-filled.
     pub(crate) fn place(&mut self, len: u64, purpose: For) -> Option<Placement> {
         if !self.leaves_enough(len, purpose) {
             return None;
@@ -164,7 +163,7 @@ impl Ring {
             if self.ready.front().is_none_or(|next| next.capacity() < len) {
                 return None;
             }
-            let next = self.ready.pop_front().expect("looked at just now");
+            let next = self.ready.pop_front().expect("front element was just checked");
             self.in_use.push_back(next);
             self.position = BLOCK;
         }
@@ -182,15 +181,16 @@ impl Ring {
         })
     }
 
-    /// Whether others have what they need when this has got its place. Appends do not take either
-    /// what is left of a file that freeing has begun; while the current file is the only one in
-    /// use, there is nothing to free. And they leave half a file that is there already: a disk
-    /// that others fill makes no more of them, and then deletions have to be logged.
+    /// Returns whether allocating `len` bytes leaves the required reserves.
+    ///
+    /// Appends may not use the rest of a reserved file that freeing has started on, except that a ring with one file in
+    /// use has nothing to free. They also leave half a file of already allocated space, so that deletions can be logged
+    /// after another process fills the disk.
     fn leaves_enough(&self, len: u64, purpose: For) -> bool {
         let file = self.file_bytes.min(self.current().bytes);
         let at_hand = (self.ready.len() + self.freed.len()) as u64 * self.file_bytes;
         let left = self.current().bytes - self.position + at_hand;
-        // A batch that is almost a file would wait for two of them: it takes what there is.
+        // A batch almost as large as a file would need two files to leave the reserve, so it may use whatever exists.
         let large = len > file / FREEING_PART;
         let single = self.in_use.len() == 1;
         match purpose {
@@ -203,7 +203,7 @@ impl Ring {
         }
     }
 
-    /// How many files there are, or could be, after the current one.
+    /// Returns the number of files that are available, or could be created, after the current one.
     pub(crate) fn spare(&self) -> usize {
         let growth = if self.growth_stopped {
             0
@@ -216,50 +216,51 @@ impl Ring {
     }
 
     fn can_grow(&self) -> bool {
-        // The disk's reserve is there for a ring of one file, which could never be freed.
+        // A ring with a single file may use the disk reserve, because it could otherwise never be freed.
         let alone = self.in_use.len() == 1 && self.freed.is_empty();
         (!self.growth_stopped || (alone && !self.growth_failed))
             && self.bytes + self.file_bytes <= self.bytes_max
     }
 
-    /// What appends may take of the ring, and how much of that is in use: whole files, and the current one's
-    /// part.
+    /// Returns the bytes in use, counting whole files and the used part of the current one, and the total bytes
+    /// available to appends.
     fn taken(&self) -> (u64, u64) {
         let full: u64 = self.in_use.iter().map(|file| file.bytes).sum();
         let for_freeing = KEEP_FOR_FREEING as u64 * self.file_bytes;
         (full - self.left_in_current(), self.bytes_max - for_freeing)
     }
 
-    /// The used part of it in a hundred. Freeing that begins by this number has time before appends wait.
+    /// Returns the used percentage of the space available to appends. Basing it on that space lets freeing start before
+    /// appends block.
     pub(crate) fn used_percent(&self) -> u64 {
         let (used, all) = self.taken();
         used * 100 / all
     }
 
-    /// What may be appended before a file has to be free.
+    /// Returns the bytes that can be appended before a file must be freed.
     pub(crate) fn left_for_appends(&self) -> u64 {
         let (used, all) = self.taken();
         all.saturating_sub(used)
     }
 
-    /// The oldest file in use, if it is not the current one.
+    /// Returns the oldest file in use, unless it is the current one.
     pub(crate) fn oldest(&self) -> Option<Rc<WalFile>> {
         (self.in_use.len() > 1)
             .then(|| self.in_use.front().cloned())
             .flatten()
     }
 
-    /// Where the last commit placed ends.
+    /// Returns the end LSN of the last allocated batch.
     pub(crate) fn end_lsn(&self) -> u64 {
         self.current().lsn_at(self.position)
     }
 
-    /// Where replay begins: the start of the oldest file in use.
+    /// Returns the LSN at which replay starts: the start of the oldest file in use.
     pub(crate) fn replay_lsn(&self) -> u64 {
         self.in_use.front().map_or(0, |file| file.start_lsn.get())
     }
 
-    /// Where replay begins once the oldest file is free.
+    /// Returns the LSN at which replay will start once the oldest file is freed.
     pub(crate) fn replay_lsn_without_oldest(&self) -> u64 {
         let next = planted::twist(Planted::WalFreedTooEarly, 1, |next| next + 1);
         self.in_use
@@ -267,10 +268,10 @@ impl Ring {
             .map_or_else(|| self.replay_lsn(), |file| file.start_lsn.get())
     }
 
-    /// The oldest file is free: everything in it is elsewhere, durably.
+    /// Frees the oldest file. All its data must be durable elsewhere.
     pub(crate) fn free_oldest(&mut self) {
         assert!(self.in_use.len() > 1, "the current file is never freed");
-        let file = self.in_use.pop_front().expect("asserted");
+        let file = self.in_use.pop_front().expect("length was asserted above");
         self.freed.push(file);
     }
 
@@ -283,8 +284,8 @@ impl Ring {
         self.growth_stopped
     }
 
-    /// The disk had no room for the file that [`Self::prepare`] asked for: none is made before it
-    /// has been looked at again.
+    /// Records that the disk had no space for the file that [`Self::prepare`] requested. No file is created until free
+    /// space is sampled again.
     pub(crate) fn not_prepared(&mut self) {
         assert!(self.preparing, "one file is prepared at a time");
         self.preparing = false;
@@ -293,13 +294,13 @@ impl Ring {
         self.growth_failed = true;
     }
 
-    /// Whether [`Self::prepare`] has something to do.
+    /// Returns whether [`Self::prepare`] has work to do.
     pub(crate) fn wants_keeper(&self) -> bool {
         let grows = self.ready.is_empty() && self.can_grow();
         !self.preparing && (grows || !self.freed.is_empty())
     }
 
-    /// One file is always ready, and freed ones are at once.
+    /// Returns the next action needed to keep one file ready and to recycle freed files promptly.
     pub(crate) fn prepare(&mut self) -> Prepare {
         if self.preparing {
             return Prepare::Nothing;
@@ -333,7 +334,7 @@ impl Ring {
         Prepare::Nothing
     }
 
-    /// The file that [`Self::prepare`] asked for has its header durably.
+    /// Records that the file that [`Self::prepare`] requested has a durable header.
     pub(crate) fn prepared(&mut self, file: Rc<WalFile>) {
         assert_eq!(
             file.start_lsn.get(),
@@ -351,7 +352,7 @@ impl Ring {
         for file in self.in_use.iter().chain(&self.ready) {
             assert!(
                 lsn.is_none_or(|lsn| lsn == file.start_lsn.get()),
-                "files follow each other"
+                "WAL files must cover contiguous LSN ranges"
             );
             lsn = Some(file.end_lsn());
         }

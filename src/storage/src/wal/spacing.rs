@@ -1,43 +1,43 @@
-//! When commits wait for company.
+//! Adaptive group commit delay.
 //!
-//! Nobody waits for it by default: a commit leaves as soon as it may. But each is a write, a sync and some
-//! switches, and hosts ration those: with thousands a second, or beside a busy neighbour, everything stands
-//! still for some milliseconds, again and again. While that happens commits leave [`SPACING`] apart, if others
-//! have come while the last one was on its way. A lone request never waits.
+//! By default a WAL batch is written as soon as possible. But each batch costs a write, an fsync and several context
+//! switches, and hosts throttle those: at thousands per second, or next to a noisy neighbour, I/O repeatedly stalls for
+//! milliseconds. While that happens, batches queued during an in-flight write are issued [`SPACING`] apart. A lone
+//! request is never delayed.
 //!
-//! Whether it still happens is seen only without: so from time to time it is tried, more and more seldom.
+//! Stalls can only be observed without the delay, so it is periodically switched off, with exponential backoff.
 
 use std::cell::Cell;
 use std::time::Duration;
 
 use tailwater_shards::{Instant, now, poll_began};
 
-/// From the beginning of one commit to that of the next.
+/// Minimum time between the starts of two batches while the delay is active.
 const SPACING: Duration = Duration::from_micros(500);
 
-/// A commit that took as long was held up.
+/// Duration from which a write is considered stalled.
 const HELD_UP: Duration = Duration::from_millis(4);
 
-/// What is looked at together.
+/// Length of a measurement window.
 const WINDOW: Duration = Duration::from_secs(1);
 
-/// So many commits in that time could be fewer; a device with fewer than this is slow by itself.
+/// Minimum writes per window for the delay to help. A device that completes fewer is simply slow.
 const COMMITS_MIN: u32 = 1000;
 
-/// Held up for this part of the time is too much.
+/// The delay is activated when stalls take at least the window length divided by this.
 const HELD_UP_PART: u32 = 50;
 
-/// How long it lasts, first and at most.
+/// Initial length of the delay's active period. It doubles up to [`LASTS_MAX`].
 const LASTS: Duration = Duration::from_secs(10);
 const LASTS_MAX: Duration = Duration::from_secs(160);
 
-/// See the module.
+/// Detects write stalls and decides when WAL batches are delayed.
 #[derive(Debug)]
 pub(super) struct Spacing {
     window: Cell<Window>,
-    /// When the last commit left.
+    /// When the last batch was submitted.
     left: Cell<Instant>,
-    /// Commits are apart until then, and how long that lasts.
+    /// End of the active period, whose length is `lasts`.
     until: Cell<Option<Instant>>,
     lasts: Cell<Duration>,
 }
@@ -46,7 +46,7 @@ pub(super) struct Spacing {
 struct Window {
     began: Instant,
     commits: u32,
-    /// For how long in all.
+    /// Total duration of the stalled writes.
     held_up: Duration,
 }
 
@@ -71,24 +71,24 @@ impl Spacing {
         }
     }
 
-    /// A commit leaves.
+    /// Records that a batch was submitted.
     pub(super) fn leaves(&self, at: Instant) {
         self.left.set(at);
     }
 
-    /// When the last one did.
+    /// Returns when the last batch was submitted.
     pub(super) fn left(&self) -> Instant {
         self.left.get()
     }
 
-    /// When the next one may, that has company.
+    /// Returns the earliest time for the next batch, or `None` if the delay is inactive.
     pub(super) fn next(&self) -> Option<Instant> {
         let until = self.until.get()?;
         let next = self.left.get() + SPACING;
         (next < until).then_some(next)
     }
 
-    /// A commit that was begun then has come through.
+    /// Records the completion of a write that started at `began`.
     pub(super) fn came_through(&self, began: Instant) {
         let at = poll_began();
         let mut window = self.window.get();
@@ -109,7 +109,7 @@ impl Spacing {
             window.commits >= COMMITS_MIN && window.held_up * HELD_UP_PART >= at - window.began;
         match self.until.get() {
             Some(until) if at < until => {}
-            // It was tried without.
+            // Stalls returned while the delay was off, so double the active period.
             Some(_) if is_rationed => self.last((self.lasts.get() * 2).min(LASTS_MAX), at),
             Some(until) if at - until < WINDOW * 2 => {}
             _ if is_rationed => self.last(LASTS, at),
@@ -130,7 +130,7 @@ mod tests {
 
     use super::*;
 
-    /// Some seconds of commits, of which one in a hundred takes that long, and the others 500 us.
+    /// Simulates about `seconds` of writes. One in a hundred takes `slow`, and the others take 500 µs.
     async fn commits(spacing: &Spacing, seconds: u32, slow: Duration) {
         for number in 0..seconds * 2000 {
             let began = now();
@@ -153,13 +153,13 @@ mod tests {
             commits(&spacing, 2, HELD_UP).await;
             let next = spacing.next().unwrap();
             assert!(next >= now() && next <= now() + SPACING);
-            // It is tried without after ten seconds, and then after twenty.
+            // The delay is switched off for a trial after ten seconds, and again after twenty more.
             commits(&spacing, 10, HELD_UP).await;
             commits(&spacing, 15, HELD_UP).await;
             assert!(spacing.next().is_some());
             commits(&spacing, 40, Duration::ZERO).await;
             assert_eq!(spacing.next(), None);
-            // A slow device is not made slower.
+            // A uniformly slow device does not activate the delay.
             for _ in 0..100 {
                 let began = now();
                 sleep(Duration::from_millis(20)).await;

@@ -1,18 +1,18 @@
-//! The staging ring: copies of the commits that have been built and whose writes have not ended, in
-//! memory that outlives the process: the page cache, of a file in the data directory or on tmpfs.
+//! The staging ring: copies of built but unwritten WAL batches, in memory that survives a process crash. That memory is
+//! the page cache of a file in the data directory or on tmpfs.
 //!
-//! What is in it needs no write to survive a `kill -9`: the next start finishes the writes, each at
-//! its place in its WAL file (`recovery::finish`), and goes on as if they had ended in time. So
-//! acks=1 and topics with `write.caching` wait for a copy, not for the disk.
+//! Staged data survives `kill -9` without a disk write, because the next startup writes each batch to its position in
+//! the WAL (`recovery::staging_replay`) and continues as if the writes had completed. `acks=1` and topics with
+//! `write.caching` therefore wait for a memory copy, not for the disk.
 //!
-//! A commit's copy begins at its LSN modulo the ring's size. Behind the ring a table has a word for
-//! each of its blocks, which says whether a commit begins there: records may look like anything,
-//! so what lies in the blocks is not asked. A copy that was broken off shows by its checksums.
+//! A batch is stored at its LSN modulo the ring size. A table after the ring has one word per block that marks whether
+//! a batch starts there. Block contents are not trusted for this, because record data can imitate a batch header. An
+//! interrupted copy is detected by its checksums.
 //!
-//! Invariants: no copy is made over one whose commit is not written yet; no word speaks of a block
-//! that has been written over since.
-//! What a power cut leaves of a ring in the data directory is any of its pages, old or new: that is as
-//! if some of the writes had ended.
+//! Invariants: an unwritten batch is never overwritten, and no table word refers to an overwritten block.
+//!
+//! After power loss, a ring in the data directory holds an arbitrary mix of old and new pages, which is equivalent to
+//! only some of the writes having completed.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -27,13 +27,13 @@ use super::format::{CommitHeader, entry_headers};
 use crate::fields::{Reader, Writer};
 use crate::ids::Generation;
 
-/// Where a generation has its staging rings, by an id that is drawn at each start.
+/// Location of a generation's staging rings, identified by a random ID chosen at startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct StagingPlace {
     pub(crate) dir: PathBuf,
     pub(crate) id: Uuid,
-    /// The data directory that they belong to. A copy of it may finish the writes too, but leaves the
-    /// rings to the one that had them.
+    /// Identity of the data directory that owns the rings. A copy of that directory may replay them too, but does not
+    /// delete them.
     pub(crate) owner: u128,
 }
 
@@ -46,7 +46,7 @@ impl StagingPlace {
         }
     }
 
-    /// Whether the rings go wherever the data directory does.
+    /// Returns whether the rings are inside the data directory, and so are moved or copied with it.
     pub(crate) fn is_in(&self, data_dir: &Path) -> bool {
         self.dir.starts_with(data_dir)
     }
@@ -58,7 +58,7 @@ impl StagingPlace {
         into.bytes(dir.as_os_str().as_bytes());
     }
 
-    /// `None` where an earlier version, or one without rings, wrote nothing.
+    /// Decodes the location. Returns `None` if the root file was written by an earlier version or without staging.
     pub(crate) fn decode(data_dir: &Path, from: &mut Reader<'_>) -> Option<Self> {
         let id = from.uuid()?;
         let owner = from.uuid()?.as_u128();
@@ -70,14 +70,14 @@ impl StagingPlace {
         self.dir.join(format!("tailwater-{}-{shard:05}", self.id))
     }
 
-    /// Removes every ring of the generation. What cannot be removed stays until the machine's next
-    /// start, and is nobody's.
+    /// Deletes all rings of the generation. A ring that cannot be deleted is left behind unused; on tmpfs a reboot
+    /// removes it.
     pub(crate) async fn remove(&self, shards: u16) {
         for shard in 0..shards {
             let path = self.path(shard);
             match staging::remove(&path).await {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                    tracing::warn!(%error, path = %path.display(), "a staging ring stays behind");
+                    tracing::warn!(%error, path = %path.display(), "failed to delete staging ring");
                 }
                 _ => {}
             }
@@ -85,17 +85,18 @@ impl StagingPlace {
     }
 }
 
-/// A word of the table: none begins there, or one with an LSN, which is a multiple of a block.
+/// Table word for a block at which no batch starts. Otherwise the word is the batch's block-aligned LSN with [`BEGINS`]
+/// set.
 const NONE: u64 = 0;
 const BEGINS: u64 = 1;
 const WORD_BYTES: usize = size_of::<u64>();
 
-/// What the table of a ring of so many bytes takes.
+/// Returns the size of the table for a ring of `ring_bytes`.
 const fn table_bytes(ring_bytes: usize) -> usize {
     ring_bytes / BLOCK_BYTES * WORD_BYTES
 }
 
-/// See the module.
+/// One shard's staging ring.
 pub(crate) struct Staging {
     memory: StagingMemory,
     ring_bytes: usize,
@@ -103,7 +104,7 @@ pub(crate) struct Staging {
 }
 
 impl Staging {
-    /// Makes a shard's ring; `None`, with a word in the log, where that cannot be.
+    /// Creates a shard's ring. Logs a warning and returns `None` on failure.
     pub(crate) async fn create(place: &StagingPlace, shard: u16, bytes: usize) -> Option<Self> {
         let path = place.path(shard);
         match StagingMemory::create(&path, bytes + table_bytes(bytes)).await {
@@ -116,14 +117,14 @@ impl Staging {
                 tracing::warn!(
                     %error,
                     path = %path.display(),
-                    "there is no staging ring: acks=1 waits for its write"
+                    "failed to create staging ring; acks=1 requests will wait for the disk write"
                 );
                 None
             }
         }
     }
 
-    /// Whether commits that are not written and take so many bytes fit beside each other.
+    /// Returns whether this many bytes of unwritten batches fit in the ring at once.
     pub(crate) fn holds(&self, unwritten_bytes: u64) -> bool {
         if planted::is(Planted::StagingOverwritten) {
             return true;
@@ -131,7 +132,7 @@ impl Staging {
         unwritten_bytes <= self.ring_bytes as u64
     }
 
-    /// Copies a commit there. `false` if one from `unwritten_lsn` on is in the way.
+    /// Copies a batch into the ring. Returns `false` if that would overwrite a batch at or after `unwritten_lsn`.
     pub(crate) fn put(&self, unwritten_lsn: u64, lsn: u64, commit: &[u8]) -> bool {
         let end_lsn = lsn + commit.len() as u64;
         if !self.holds(end_lsn - unwritten_lsn) || commit.len() > self.ring_bytes {
@@ -148,30 +149,30 @@ impl Staging {
         true
     }
 
-    /// Writes the word of a block.
+    /// Writes the table word for a block.
     fn say(&self, block: usize, word: u64) {
         let at = self.ring_bytes + block / BLOCK_BYTES * WORD_BYTES;
         self.memory.write(at, &word.to_le_bytes());
     }
 
-    /// Everything is durable: nobody will look for it.
+    /// Deletes the ring. Call this only when all batches are durable.
     pub(crate) async fn remove(&self) {
         if let Err(error) = staging::remove(&self.path).await {
-            tracing::warn!(%error, path = %self.path.display(), "the staging ring stays behind");
+            tracing::warn!(%error, path = %self.path.display(), "failed to delete staging ring");
         }
     }
 }
 
-/// A commit that a ring holds whole.
+/// A complete WAL batch found in a staging ring.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Staged {
     pub(crate) header: CommitHeader,
-    /// Its header's checksum, which the next commit names.
+    /// The header's checksum, which the next batch stores as `prev_crc`.
     pub(crate) crc: u32,
     pub(crate) bytes: Vec<u8>,
 }
 
-/// The commits of a WAL that are whole in what was left of its ring, in their order.
+/// Returns the complete batches of one WAL from the contents of its staging ring, in LSN order.
 pub(crate) fn commits_in(left: &[u8], generation: Generation, shard: u16) -> Vec<Staged> {
     let blocks = left.len() / (BLOCK_BYTES + WORD_BYTES);
     let Some((ring, table)) = left.split_at_checked(blocks * BLOCK_BYTES) else {
@@ -211,7 +212,7 @@ mod tests {
     const GENERATION: Generation = Generation(7);
     const RING_BYTES: usize = 8 * BLOCK_BYTES;
 
-    /// A commit of some blocks with one run that fills them.
+    /// Builds a WAL batch of `blocks` blocks with one extent that fills them.
     fn commit(lsn: u64, blocks: usize) -> Vec<u8> {
         let at = 0..blocks * BLOCK_BYTES;
         commit_of(
@@ -220,7 +221,7 @@ mod tests {
         )
     }
 
-    /// The same of given bytes, but for the headers.
+    /// Builds a WAL batch from `bytes`, overwriting their start with the headers.
     fn commit_of(lsn: u64, mut bytes: Vec<u8>) -> Vec<u8> {
         let len = bytes.len();
         let body = COMMIT_HEADER_BYTES + crate::wal::format::ENTRY_HEADER_BYTES;
@@ -249,7 +250,7 @@ mod tests {
         vec![0; RING_BYTES + table_bytes(RING_BYTES)]
     }
 
-    /// What [`Staging::put`] leaves when it comes as far as this byte of the commit.
+    /// Simulates a [`Staging::put`] that is interrupted after `upto` bytes.
     fn put_upto(left: &mut [u8], lsn: u64, commit: &[u8], upto: usize) {
         let word = |at: usize| {
             let begin = RING_BYTES + at % RING_BYTES / BLOCK_BYTES * WORD_BYTES;
@@ -297,11 +298,11 @@ mod tests {
         }
         assert!(
             commits_in(&ring, GENERATION, 2).is_empty(),
-            "another shard's"
+            "batches of another shard must be ignored"
         );
         assert!(
             commits_in(&ring, Generation(8), 3).is_empty(),
-            "another start's"
+            "batches of another generation must be ignored"
         );
     }
 
@@ -319,7 +320,7 @@ mod tests {
         assert!(lsns(&[]).is_empty());
     }
 
-    /// What a client sends may look like a commit, at the place where that would lie.
+    /// Record data from a client may look like a WAL batch, at exactly the position where that batch would be.
     #[test]
     fn a_record_that_looks_like_a_commit_is_none() {
         let mut ring = empty();

@@ -1,4 +1,4 @@
-//! All that the WAL knows of a log: whose entries these are, and whom to tell how far they have come.
+//! The WAL's interface to a log: its identity, and the callbacks that report the progress of its entries.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -10,38 +10,40 @@ use super::file::WalFile;
 use super::gather::Span;
 use crate::ids::{Timeline, TopicPartition};
 
-/// A log that has entries in the WAL. Only [`Tenant::observe`] may call the WAL in turn.
+/// Callbacks from the WAL to a log that has entries in it. Only [`Tenant::observe`] may call back into the WAL.
 pub(crate) trait Tenant {
     fn topic_partition(&self) -> TopicPartition;
 
     fn timeline(&self) -> Timeline;
 
-    /// Where a commit's plan notes the log's last entry, to find it without a search. May be stale.
+    /// Returns a cell that caches the index of the log's last entry in the batch being laid out, to avoid a search. The
+    /// value may be stale.
     fn entry_in_plan(&self) -> &Cell<usize>;
 
-    /// A commit has taken this run.
+    /// Called when an extent has been placed in a WAL batch.
     fn placed(&self, run: Run);
 
-    /// Everything below the offset outlives the process.
+    /// Called when all data below offset `end` survives a process crash.
     fn written(&self, end: i64);
 
-    /// Everything below the offset is durable, `bytes` more than before, and so is the ticket.
+    /// Called when all data below offset `end` is durable, which adds `bytes` durable bytes and reaches the given
+    /// sequence number.
     fn durable(&self, end: i64, bytes: u64, ticket: Ticket);
 
-    /// A move of the log start is durable.
+    /// Called when a new log start offset is durable.
     fn durable_log_start(&self, offset: i64);
 
-    /// A run was logged again, durably, in the commit at this LSN.
+    /// Called when an extent has been durably relocated to the WAL batch at `lsn`.
     fn carried(&self, span: &Span, position: WalPosition, lsn: u64, mem: Bytes);
 
-    /// The tail cache has dropped the commit at this LSN, which has the run that begins at `base`.
+    /// Called when the tail cache evicts the WAL batch at `lsn`, which holds the extent that starts at offset `base`.
     fn evicted(&self, base: i64, lsn: u64);
 
-    /// All ends that a commit moves have moved, of all logs.
+    /// Called after a WAL batch has advanced the offsets of all its logs.
     fn observe(&self);
 }
 
-/// Where a run lies in the WAL.
+/// Location of an extent in the WAL.
 #[derive(Debug, Clone)]
 pub(crate) struct WalPosition {
     pub(crate) file: Rc<WalFile>,
@@ -54,16 +56,16 @@ impl WalPosition {
     }
 }
 
-/// Consecutive batches of one commit, in one segment.
+/// Consecutive record batches of one log and segment within one WAL batch.
 #[derive(Debug, Clone)]
 pub(crate) struct Run {
     pub(crate) span: Span,
     pub(crate) len: u32,
     pub(crate) place: WalPosition,
-    /// The commit whose memory `mem` is.
+    /// LSN of the WAL batch whose memory `mem` references.
     pub(crate) lsn: u64,
     pub(crate) mem: Option<Bytes>,
-    /// A durable, whole part of its segment: the WAL is no longer needed for it.
+    /// Whether the extent is completely and durably flushed to its segment, so that its WAL copy is no longer needed.
     pub(crate) in_segment: bool,
 }
 

@@ -1,24 +1,24 @@
-//! When the last commits were built, written and durable.
+//! Timestamps of the most recent WAL batches, for breaking down request latency.
 //!
-//! Kept for whoever waited for one and asks afterwards where the time went. Bounded: the last
-//! [`COMMITS_MAX`]; who asks for one that is gone, or has not come that far, is told so by zeros.
+//! Only the last [`COMMITS_MAX`] batches are kept. A timestamp is zero if the batch is no longer kept or has not
+//! reached that stage.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 
 use tailwater_shards::{Instant, poll_began};
 
-/// Many more than are on their way at once.
+/// History length, far above the number of batches in flight.
 const COMMITS_MAX: usize = 256;
 
-/// When a commit passed each step, on the monotonic clock; 0: not yet, or not known.
+/// Monotonic clock times at which a WAL batch reached each stage; 0 if not reached yet or unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct CommitTimes {
-    /// It took what had gathered.
+    /// When the batch was built from the queued appends.
     pub built_ns: u64,
-    /// Its write had ended.
+    /// When the batch's write completed.
     pub written_ns: u64,
-    /// It was durable, and all before it.
+    /// When the batch and all earlier ones were durable.
     pub durable_ns: u64,
 }
 
@@ -28,17 +28,17 @@ struct Entry {
     times: CommitTimes,
 }
 
-/// See the module.
+/// Bounded history of WAL batch timestamps.
 #[derive(Default)]
 pub(super) struct Times {
-    /// By ascending id and ticket.
+    /// Sorted by batch ID and sequence number.
     entries: RefCell<VecDeque<Entry>>,
-    /// The last durable one that was asked for: all its requests ask.
+    /// Cache of the last durable batch looked up, since all its requests ask for it.
     last: Cell<(u64, CommitTimes)>,
 }
 
 impl Times {
-    /// The commit has been built that completes `ticket`.
+    /// Records that the batch that reaches sequence number `completes` was built.
     pub(super) fn built(&self, id: u64, completes: u64, at: Instant) {
         let mut entries = self.entries.borrow_mut();
         if entries.len() == COMMITS_MAX {
@@ -55,12 +55,12 @@ impl Times {
         });
     }
 
-    /// The commit's write ended then.
+    /// Records when the batch's write completed.
     pub(super) fn written(&self, id: u64, at: Instant) {
         self.change(id, |times| times.written_ns = at.as_nanos());
     }
 
-    /// The commit and all before it are durable.
+    /// Records that the batch and all earlier ones are durable.
     pub(super) fn durable(&self, id: u64) {
         self.change(id, |times| times.durable_ns = poll_began().as_nanos());
     }
@@ -72,16 +72,16 @@ impl Times {
         }
     }
 
-    /// Those of the commit that held the ticket.
+    /// Returns the timestamps of the batch with this sequence number.
     pub(super) fn of(&self, ticket: u64) -> CommitTimes {
         if self.last.get().0 == ticket {
             return self.last.get().1;
         }
         let entries = self.entries.borrow();
-        // It is among the last few.
+        // Search backwards, because the batch is usually among the latest.
         let before = entries.iter().rposition(|entry| entry.completes < ticket);
         let at = before.map_or(0, |before| before + 1);
-        // Of one before the first that is kept nothing is known.
+        // The batch may be older than the history.
         let is_known = at > 0 || entries.len() < COMMITS_MAX;
         let entry = entries.get(at).filter(|_| is_known);
         let times = entry.map_or_else(CommitTimes::default, |entry| entry.times);

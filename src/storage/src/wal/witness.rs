@@ -1,16 +1,15 @@
-//! The witness: a small file beside a shard's WAL that says, far from the WAL's own blocks, how far
-//! the WAL had been durable and where each log ended then.
+//! The WAL end marker: a small file beside a shard's WAL that records the durable LSN and each log's end offset at that
+//! LSN, away from the WAL's own blocks. It is similar to Kafka's recovery point checkpoint.
 //!
-//! A commit is proven by what comes after it in the WAL; of the last ones nothing does but an empty
-//! commit in the block behind them, and one bad place on a disk may take both. The witness is the
-//! second proof, and it names whose records a lost commit held. It is on the way of no
-//! acknowledgement, and so lags behind: an idle WAL is witnessed, durably, with its cover; a busy one
-//! every `witness_interval_ms`, with a write and no sync of its own.
+//! Later WAL batches prove that a batch was durable. For the last batches the only such proof is the no-op batch in the
+//! next block, and one bad disk region can destroy both. The end marker is a second proof, and also identifies the
+//! partitions whose records a lost batch held. No acknowledgement waits for it, so it lags. An idle WAL writes it
+//! durably along with the no-op batch; a busy WAL writes it every `witness_interval_ms` without an fsync.
 //!
-//! Two slots take turns, so that one that was torn leaves the other. Invariant: a slot says only what
-//! was durable before it was written, and so is true whenever it can be read, whatever became of
-//! those after it. How many logs a slot names is bounded by [`ROWS_MAX`]: those changed last are
-//! named, and `complete_from` says which commits are accounted for.
+//! Two slots are written alternately, so that a torn write leaves the other intact. Invariant: a slot describes only
+//! data that was durable before the slot was written, so any readable slot is correct, whatever happened to later ones.
+//! A slot lists at most [`ROWS_MAX`] logs, the most recently changed, and `complete_from` gives the first LSN that it
+//! fully covers.
 #![deny(clippy::indexing_slicing)]
 
 use std::cell::{Cell, RefCell};
@@ -30,16 +29,16 @@ use crate::file_header::{FileHeader, HeaderProblem, Kind};
 use crate::ids::{Generation, Timeline, TopicPartition};
 use crate::patience::read_whole;
 
-/// How many logs a slot names.
+/// Maximum number of logs in a slot.
 const ROWS_MAX: usize = 680;
-/// Without its timeline: those stand behind all rows, and the first versions have none.
+/// Size of a row without its timeline. Timelines are stored after all rows, and early versions have none.
 const ROW_BYTES: usize = 44;
 pub(crate) const SLOT_BYTES: usize = 32 << 10;
-/// Before a slot's sum counts: the sum and the length of what it covers.
+/// Size of a slot's prefix, which holds the length and checksum of the rest.
 const SUM_BYTES: usize = 8;
 const SLOT_MAGIC: u32 = 0x5457_6e64;
 
-/// Where a log ended, and the last commit that had something to say of it.
+/// A log's offsets, and the LSN of the last WAL batch that changed it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Row {
     pub(crate) tp: TopicPartition,
@@ -49,13 +48,13 @@ pub(crate) struct Row {
     pub(crate) lsn: u64,
 }
 
-/// What a witness says.
+/// The contents of one end marker slot.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Testimony {
     seq: u64,
-    /// Everything that begins below was durable.
+    /// Every WAL batch that starts below this LSN was durable.
     pub(crate) durable_lsn: u64,
-    /// What commits from here on held, up to `durable_lsn`, the rows and `metadata_end` know.
+    /// The rows and `metadata_end` cover all batches from this LSN up to `durable_lsn`.
     pub(crate) complete_from: u64,
     /// Metadata entries below this number were durable.
     pub(crate) metadata_end: u64,
@@ -66,14 +65,14 @@ pub(crate) fn file_name(generation: Generation, shard: u16) -> String {
     format!("{:010}-{shard:05}.ends", generation.0)
 }
 
-/// Whose witness a file of this name is.
+/// Returns the generation and shard of an end marker file name.
 pub(crate) fn parse_name(name: &str) -> Option<(Generation, u16)> {
     let (generation, shard) = name.strip_suffix(".ends")?.split_once('-')?;
     let parsed = (Generation(generation.parse().ok()?), shard.parse().ok()?);
     (file_name(parsed.0, parsed.1) == name).then_some(parsed)
 }
 
-/// The LSNs between which a witness knows all that commits had to say.
+/// The LSN range whose WAL batches an end marker fully covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Reach {
     from: u64,
@@ -104,7 +103,7 @@ impl Testimony {
         w.u64(self.durable_lsn);
         w.u64(self.complete_from);
         w.u64(self.metadata_end);
-        w.u32(u32::try_from(self.rows.len()).expect("bounded"));
+        w.u32(u32::try_from(self.rows.len()).expect("count is bounded"));
         for row in &self.rows {
             w.uuid(row.tp.topic);
             w.i32(row.tp.partition);
@@ -113,10 +112,10 @@ impl Testimony {
             w.u64(row.lsn);
         }
         self.rows.iter().for_each(|row| w.u32(row.timeline.0));
-        assert!(SUM_BYTES + w.len() <= SLOT_BYTES, "its rows are bounded");
+        assert!(SUM_BYTES + w.len() <= SLOT_BYTES, "rows must fit in a slot");
         let mut buf = DmaBuf::zeroed(blocks(SUM_BYTES + w.len()));
         let (sum, rest) = buf.split_at_mut(SUM_BYTES);
-        let len = u32::try_from(w.len()).expect("a slot is small");
+        let len = u32::try_from(w.len()).expect("slot size fits in u32");
         sum.copy_from_slice(&(u64::from(crc(&w.0)) << 32 | u64::from(len)).to_le_bytes());
         rest.split_at_mut(w.len()).0.copy_from_slice(&w.0);
         buf
@@ -152,7 +151,7 @@ impl Testimony {
                 log_start: r.i64()?,
                 lsn: r.u62()?,
             };
-            // Nothing of ours under a right sum, otherwise.
+            // The checksum matches, but the broker never writes such a row.
             if row.log_start < 0 || row.log_start > row.end {
                 return None;
             }
@@ -165,7 +164,7 @@ impl Testimony {
     }
 }
 
-/// For the fuzz targets: makes what a slot covers its file's own, under a right sum.
+/// Fuzzing support: sets a slot's identity fields to match its file, and recomputes its checksum.
 #[cfg(feature = "fuzzing")]
 pub(crate) fn forge_slot(slot: &mut [u8], cluster_id: Uuid, key: (Generation, u16)) -> Option<()> {
     let (sum, covered) = slot.split_at_mut_checked(SUM_BYTES)?;
@@ -182,7 +181,7 @@ pub(crate) fn forge_slot(slot: &mut [u8], cluster_id: Uuid, key: (Generation, u1
     Some(())
 }
 
-/// Reads all witnesses of the generations that count. One that cannot be read says nothing.
+/// Reads the end markers of all unretired generations, skipping those without a valid slot.
 pub(crate) async fn read_all(
     wal_dir: &Path,
     cluster_id: Uuid,
@@ -190,7 +189,7 @@ pub(crate) async fn read_all(
 ) -> Result<BTreeMap<(Generation, u16), Testimony>, StorageError> {
     let mut found = BTreeMap::new();
     let exists = dir::exists(wal_dir).await;
-    if !exists.map_err(StorageError::io("cannot look for", wal_dir))? {
+    if !exists.map_err(StorageError::io("cannot check the existence of", wal_dir))? {
         return Ok(found);
     }
     let entries = dir::list(wal_dir).await;
@@ -199,7 +198,7 @@ pub(crate) async fn read_all(
         let Some(key) = key else { continue };
         let path = wal_dir.join(&entry.name);
         let bytes = read_whole(&path).await?;
-        // A header that does not hold says nothing of the slots, which say whose they are.
+        // An invalid file header does not invalidate the slots, which carry their own identity.
         if let Err(HeaderProblem::Refused(error)) = FileHeader::decode(Kind::Witness, &path, &bytes)
         {
             return Err(error);
@@ -222,7 +221,7 @@ struct End {
     lsn: u64,
 }
 
-/// What the durable commits of this start come to.
+/// The log offsets accumulated from this generation's durable WAL batches.
 #[derive(Debug, Default)]
 struct Ends {
     rows: BTreeMap<TopicPartition, End>,
@@ -277,12 +276,12 @@ impl Ends {
             Ordering::Greater => *row = unknown,
         }
         row.log_start = row.log_start.max(log_start.unwrap_or(0));
-        // What a log start passes was appended before it.
+        // Records below a log start offset were appended before it, so the end offset is at least as high.
         row.end = row.end.max(end.unwrap_or(0)).max(row.log_start);
         row.lsn = row.lsn.max(lsn);
     }
 
-    /// Keeps the rows of the last commits, no more than a slot has room for.
+    /// Keeps only the most recently changed rows that fit in a slot.
     fn forget_oldest(&mut self) {
         if self.rows.len() <= ROWS_MAX {
             return;
@@ -296,7 +295,7 @@ impl Ends {
         self.complete_from = self.complete_from.max(last_out + 1);
     }
 
-    /// What there is to say now; the checkpoint knows what lies below the LSN.
+    /// Builds the next end marker. Rows below `replay_lsn` are dropped, because the checkpoint covers them.
     fn testimony(&mut self, replay_lsn: u64) -> Testimony {
         self.rows.retain(|_, row| row.lsn >= replay_lsn);
         self.forget_oldest();
@@ -318,19 +317,19 @@ impl Ends {
     }
 }
 
-/// A shard's witness of this start.
+/// Writer of a shard's end marker file for this generation.
 pub(super) struct Witness {
     key: (Generation, u16),
     cluster_id: Uuid,
     dir: PathBuf,
-    /// Made when there is something to say.
+    /// Created on the first write.
     file: RefCell<Option<File>>,
     ends: RefCell<Ends>,
-    /// Since when there is something to say that is not in the file.
+    /// Time of the oldest change that is not yet in the file.
     pub(super) since: Cell<Option<Instant>>,
-    /// What was said last is in the file, but nothing has made it durable.
+    /// Whether the last slot was written without an fsync.
     unsynced: Cell<bool>,
-    /// It is to be said now, durably.
+    /// Whether an immediate durable write has been requested.
     pub(super) now: Cell<bool>,
     pub(super) rung: Notify,
     writing: Semaphore,
@@ -362,10 +361,10 @@ impl Witness {
         }
     }
 
-    /// The commit is durable, and so are all before it.
+    /// Records that this WAL batch and all earlier ones are durable.
     pub(super) fn note(&self, flight: &Flight) {
         if flight.touched.is_empty() && flight.carried.is_empty() && flight.metadata_end == 0 {
-            // Commits that hold nothing need no proof.
+            // No-op batches need no proof of durability.
             return;
         }
         self.ends.borrow_mut().note(flight);
@@ -375,7 +374,7 @@ impl Witness {
         }
     }
 
-    /// What has become durable is to be said now, durably: nothing else is to come.
+    /// Requests an immediate durable write, because the WAL has become idle.
     pub(super) fn say_now(&self) {
         if self.since.get().is_some() || self.unsynced.get() {
             self.now.set(true);
@@ -383,7 +382,7 @@ impl Witness {
         }
     }
 
-    /// Says all that is durable. Replay begins at this LSN, so what lies below is not needed.
+    /// Writes the end marker if it has changed, with an fsync if `durably` is set. Rows below `replay_lsn` are omitted.
     pub(super) async fn say(&self, replay_lsn: u64, durably: bool) {
         let _one = self.writing.acquire(1).await;
         self.now.set(false);
@@ -394,9 +393,9 @@ impl Witness {
         self.unsynced.set(!durably);
         if let Err(error) = self.write(replay_lsn, durably).await {
             if !error.is_no_space() {
-                fatal(&format!("the WAL cannot be witnessed: {error}"));
+                fatal(&format!("failed to write the WAL end marker: {error}"));
             }
-            tracing::warn!(%error, "no room for the WAL's witness");
+            tracing::warn!(%error, "not enough disk space for the WAL end marker file");
             self.since.set(Some(now()));
         }
     }
@@ -414,11 +413,10 @@ impl Witness {
             true => file.write_durable(IoClass::Maintenance, slot, &buf).await,
             false => file.write(IoClass::Maintenance, slot, &buf).await,
         };
-        written.map_err(StorageError::io("cannot write the witness in", &self.dir))
+        written.map_err(StorageError::io("cannot write the WAL end marker in", &self.dir))
     }
 
-    /// Makes the file, durably with its name: at the first testimony, so that a start that finds the
-    /// disk full does without.
+    /// Durably creates the file. This is deferred to the first write, so that startup on a full disk works without it.
     async fn create(&self) -> Result<File, StorageError> {
         let path = self.dir.join(file_name(self.key.0, self.key.1));
         let file = File::open(&path, OpenOptions::CREATE)
@@ -432,14 +430,14 @@ impl Witness {
             generation: self.key.0,
             body: body.0,
         };
-        // Written over its whole length: what is synced later finds its blocks made.
+        // Write the whole file now, so that later fsyncs do not have to allocate blocks.
         let mut buf = DmaBuf::zeroed(BLOCK_BYTES + 2 * SLOT_BYTES);
         header.encode_into(&mut buf);
         let buf = buf.freeze();
         let written = file.write_durable(IoClass::Maintenance, 0, &buf).await;
         if let Err(error) = written {
             file.close().await;
-            // Nothing of it may be in the way when there is room.
+            // Remove the partial file, so that a retry can create it once space is available.
             let removed = dir::remove_file(&path).await;
             removed.map_err(StorageError::io("cannot remove", &path))?;
             return Err(StorageError::io("cannot write", &path)(error));

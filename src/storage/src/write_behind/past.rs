@@ -1,4 +1,4 @@
-//! Makes a shard independent of the files of past generations, and removes them.
+//! Moves a shard's data out of previous generations' files, and deletes those files.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -18,11 +18,11 @@ use crate::wal::file::{WalFile, WalName};
 use crate::wal::ring::FREE_FROM_PERCENT;
 use crate::wal::witness;
 
-/// What is left of past generations.
+/// A shard's progress in retiring previous generations.
 pub(crate) struct Past {
-    /// This shard still needs their WAL or checkpoint files.
+    /// Whether this shard still needs WAL or checkpoint files of previous generations.
     pub(crate) is_needed: Cell<bool>,
-    /// No shard does: the files may go.
+    /// Whether no shard needs those files, so that they can be deleted.
     pub(super) is_removable: Cell<bool>,
     handoff: Arc<Handoff>,
 }
@@ -37,17 +37,18 @@ impl Past {
     }
 }
 
-/// Makes this shard independent of past generations' files, and with the last shard removes them.
+/// Removes this shard's dependence on previous generations' files. Once all shards have done so, shard 0 deletes the
+/// files.
 pub(super) async fn retire_past(shared: &Rc<Shared>) -> Result<(), StorageError> {
     if shared.wal.shard == 0 && shared.checkpoints.metadata.borrow().snapshot.is_none() {
-        // The metadata is in the past's WAL until a snapshot can be taken.
+        // The metadata exists only in the old WAL until a snapshot can be taken.
         return Ok(());
     }
     let current = shared.generation;
     let is_old = |file: &WalFile| file.name.generation < current;
     let logs: Vec<Log> = shared.logs.borrow().values().cloned().collect();
     if shared.wal.is_starved() || shared.wal.used_percent() >= FREE_FROM_PERCENT {
-        // Carrying takes room: some is made first.
+        // Relocation needs WAL space, so free some first.
         return Ok(());
     }
     Box::pin(clear(shared, &logs, true, is_old)).await?;
@@ -62,7 +63,7 @@ pub(super) async fn retire_past(shared: &Rc<Shared>) -> Result<(), StorageError>
     shared.past.handoff.retired();
     if shared.wal.shard == 0 {
         let shared = Rc::clone(shared);
-        tailwater_shards::spawn("retire-past", async move {
+        tailwater_shards::spawn("retire-generations", async move {
             shared.past.handoff.all_retired.triggered().await;
             shared.past.is_removable.set(true);
             shared.wal.bells.behind.notify_one();
@@ -72,8 +73,7 @@ pub(super) async fn retire_past(shared: &Rc<Shared>) -> Result<(), StorageError>
     Ok(())
 }
 
-/// First a durable checkpoint says that nothing below this generation is needed; then the files
-/// go, in any order.
+/// Takes a checkpoint that retires all previous generations, and then deletes their files in any order.
 pub(super) async fn remove_past(shared: &Rc<Shared>) -> Result<(), StorageError> {
     if !Box::pin(checkpoint(shared, None, true)).await? {
         return Ok(());

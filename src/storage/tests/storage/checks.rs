@@ -1,4 +1,4 @@
-//! Comparing what a start found with the model.
+//! Checks that compare the recovered state with the model.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -10,8 +10,8 @@ use tailwater_storage::{Log, LogObserver, MetadataReplay, ReadError, TopicPartit
 
 use crate::harness::{Known, Model, Partition};
 
-/// Gives how many entries were found. They are settled once that start has come to its end: after
-/// one that was cut down, a write that was still on its way may bring back what it did not find.
+/// Checks the recovered metadata and returns its entry count. The count is final only once this recovery completes:
+/// after an interrupted one, a write still in flight may add entries.
 pub fn check_metadata(found: &MetadataReplay, model: &Model) -> usize {
     let mut all: Vec<Bytes> = Vec::new();
     if let Some(snapshot) = &found.snapshot {
@@ -20,21 +20,21 @@ pub fn check_metadata(found: &MetadataReplay, model: &Model) -> usize {
     all.extend(found.entries.iter().cloned());
     assert!(
         all.len() >= model.metadata_durable,
-        "acknowledged metadata is there"
+        "acknowledged metadata was lost"
     );
     assert_eq!(
         all,
         model.metadata[..all.len()],
-        "metadata comes back in order, once"
+        "metadata must be recovered in order and exactly once"
     );
     all.len()
 }
 
-/// After damage a log is whole, or it is out of service and says so: nothing is missing in silence
-/// and nothing wrong is served.
+/// Checks that after corruption a log is either complete or offline, so that no data is silently lost and no wrong data
+/// is served.
 pub async fn check_damaged(log: &Log, model: &Rc<RefCell<Model>>) {
     let tp = log.topic_partition();
-    // In small pieces, so that each begins where an index says.
+    // Use small reads, so that each one starts with an index lookup.
     let read = try_read_all(log, 5_000).await;
     let mut model = model.borrow_mut();
     let costs_nothing = model.damage_costs_nothing;
@@ -47,22 +47,22 @@ pub async fn check_damaged(log: &Log, model: &Rc<RefCell<Model>>) {
     let expected: Vec<_> = kept.map(known).collect();
     match read {
         Err(error) => {
-            assert!(!costs_nothing, "{tp}: an index is made again: {error}");
-            assert!(log.health().is_err(), "{tp} is in service after {error}");
+            assert!(!costs_nothing, "{tp}: a corrupt index should have been rebuilt: {error}");
+            assert!(log.health().is_err(), "{tp} is still online after {error}");
         }
         Ok(read) => {
-            assert!(expected.starts_with(&read), "{tp}: nothing wrong is served");
-            // Out of service, with a log start where its end is now, there was nothing to read.
+            assert!(expected.starts_with(&read), "{tp}: wrong data was served");
+            // An offline log whose start offset equals its end offset has nothing to read.
             let refused = log.health().is_err();
             assert!(
                 (refused && read.is_empty()) || read.len() == expected.len(),
-                "{tp}: records are missing in silence"
+                "{tp}: records were lost without an error"
             );
         }
     }
 }
 
-/// Reads a whole log back and compares it with the model, which then forgets what is gone.
+/// Reads a whole log, compares it with the model, and removes legitimately lost batches from the model.
 pub async fn check_log(log: &Log, model: &Rc<RefCell<Model>>) {
     let tp = log.topic_partition();
     let read = read_all(log).await;
@@ -71,15 +71,15 @@ pub async fn check_log(log: &Log, model: &Rc<RefCell<Model>>) {
     let cached = model.topics[&tp.topic].1;
     let partition = model.partitions.entry(tp).or_default();
     let end = log.appended_end().0;
-    assert_eq!(log.durable_end().0, end, "what a start finds is durable");
+    assert_eq!(log.durable_end().0, end, "recovered data must be durable");
     for lost in partition.batches.iter().filter(|batch| batch.last >= end) {
         assert!(
             !lost.durable,
-            "{tp}: a durable batch is gone: {lost:?}, end {end}"
+            "{tp}: a durable batch was lost: {lost:?}, end {end}"
         );
         assert!(
             power_was_cut || !lost.written,
-            "{tp}: a written batch is gone: {lost:?}"
+            "{tp}: a written batch was lost: {lost:?}"
         );
         let _ = cached;
     }
@@ -90,7 +90,7 @@ pub async fn check_log(log: &Log, model: &Rc<RefCell<Model>>) {
     });
     assert!(
         log.log_start() >= partition.log_start_durable,
-        "{tp}: a log start is never lost"
+        "{tp}: a durable log start offset was lost"
     );
     assert!(log.log_start() <= partition.log_start_asked);
     partition.log_start_asked = log.log_start();
@@ -103,7 +103,7 @@ pub async fn check_log(log: &Log, model: &Rc<RefCell<Model>>) {
         .collect();
     assert_eq!(read, expected, "{tp}");
     for (_, last, _, epoch) in &read {
-        assert_eq!(log.epoch_at(*last), Some(*epoch), "{tp}: the epochs' list");
+        assert_eq!(log.epoch_at(*last), Some(*epoch), "{tp}: wrong leader epoch history");
     }
     assert_eq!(
         end,
@@ -114,7 +114,7 @@ pub async fn check_log(log: &Log, model: &Rc<RefCell<Model>>) {
     drop(model);
 }
 
-/// The producer state that the start found is that of the log's end.
+/// Checks that the recovered producer state matches the end of the log. Returns the next sequence number.
 fn check_producers(log: &Log, partition: &Partition) -> i32 {
     let found = log.recovered_producers();
     let mut last = found
@@ -125,7 +125,7 @@ fn check_producers(log: &Log, partition: &Partition) -> i32 {
     if let Some((upto, _)) = found.snapshot {
         assert!(
             upto <= log.appended_end().0,
-            "a snapshot never knows of lost batches"
+            "producer snapshot is ahead of the log"
         );
     }
     for batch in &found.batches {
@@ -136,7 +136,7 @@ fn check_producers(log: &Log, partition: &Partition) -> i32 {
     expected.map_or(0, |sequence| sequence + 1)
 }
 
-/// Tells checkpoints the last sequence of the model.
+/// Log observer whose producer snapshot is the model's last sequence number.
 struct LastSequence(Rc<RefCell<Model>>, TopicPartition);
 
 impl LogObserver for LastSequence {
@@ -166,7 +166,7 @@ pub async fn read_all(log: &Log) -> Vec<(i64, i64, u32, i32)> {
     try_read_all(log, 50_000).await.unwrap()
 }
 
-/// Base and last offset, checksum and leader epoch of every batch.
+/// Returns the base offset, last offset, CRC and leader epoch of every batch.
 async fn try_read_all(log: &Log, bytes_max: usize) -> Result<Vec<(i64, i64, u32, i32)>, ReadError> {
     let mut at = log.log_start();
     let end = log.appended_end().0;

@@ -1,6 +1,6 @@
-//! Compaction under crashes: what was acknowledged and is not superseded is there, where it was.
+//! Compaction under crashes: every acknowledged record that is not superseded must survive at its offset.
 //!
-//! What has to hold, and the model that knows it: `compaction_model`.
+//! The model and its checks are in `compaction_model`.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ use crate::harness::{DATA, below, small};
 
 const PARTITIONS: i32 = 2;
 const TOPIC: Uuid = Uuid::from_u128(0x1234_5678_9abc_def0_1122_3344_5566_7788);
-/// More keys than a pass's map has room for.
+/// More keys than the offset map of one pass can hold.
 const KEYS: u64 = 500;
 const PRODUCERS: i64 = 3;
 
@@ -52,7 +52,7 @@ struct World {
     model: Rc<RefCell<Model>>,
     config: StorageConfig,
     log: LogConfig,
-    /// Appends a shard makes before it rests and stops.
+    /// Number of appends per shard before it idles and shuts down.
     steps: u64,
     rest: Duration,
     stop: Rc<Cell<bool>>,
@@ -88,7 +88,7 @@ impl World {
             .boot(shards, move |shard| Rc::clone(&boot).main(shard));
         let ending = self.sim.run_until_ended(process);
         if let Ending::Fatal(reason) = &ending {
-            panic!("the process ended itself: {reason}");
+            panic!("the process hit a fatal error: {reason}");
         }
         ending
     }
@@ -135,7 +135,7 @@ impl Boot {
             let recovered = recover(&self.config, 7, self.shards, |_| Ok(known)).await;
             let recovered = recovered.unwrap();
             let report = &recovered.report;
-            assert!(report.damage.is_empty(), "a start finds damage: {report:?}");
+            assert!(report.damage.is_empty(), "recovery found corruption: {report:?}");
             self.model.borrow_mut().generation = recovered.generation.0;
             let seeds = recovered.seeds.into_iter().enumerate();
             *self.seeds.borrow_mut() = seeds
@@ -203,7 +203,7 @@ impl Boot {
     }
 }
 
-/// Tells cleaning the last batches of a partition of the model.
+/// Log observer that gives the cleaner each producer's last batch from the model.
 struct LastBatches(Rc<RefCell<Model>>, i32);
 
 impl LogObserver for LastBatches {
@@ -228,7 +228,7 @@ impl LogObserver for LastBatches {
 
 fn append(model: &Rc<RefCell<Model>>, storage: &Storage, log: &Log) {
     let partition = log.topic_partition().partition;
-    // Some come rarely: their last batches have time to be superseded.
+    // Some producers append rarely, so that their last batches have time to be superseded.
     let producer = match below(40) {
         0 => 200 + below(20) as i64,
         _ => 100 + below(PRODUCERS as u64) as i64,
@@ -246,7 +246,7 @@ fn append(model: &Rc<RefCell<Model>>, storage: &Storage, log: &Log) {
         .compression(Compression::of(codec));
     let mut records = Vec::new();
     for _ in 0..=below(4) {
-        // Some keys come all the time.
+        // A few keys are hot.
         let key = below(KEYS) * below(2) + below(8);
         let key = format!("key-{key}").into_bytes();
         let value = (below(5) > 0).then(|| vec![below(256) as u8; below(300) as usize + 1]);
@@ -316,7 +316,7 @@ fn move_log_start(model: &Rc<RefCell<Model>>, storage: &Storage, log: &Log) {
     .detach();
 }
 
-/// Starts again and again, each time cut at another operation, with other shard counts.
+/// Restarts repeatedly, each time with a crash at a random I/O operation and a random shard count.
 pub fn history(seed: u64) {
     let mut world = World::new(seed);
     let mut random = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
@@ -360,7 +360,7 @@ fn what_is_not_superseded_survives_every_crash_where_it_was() {
     }
 }
 
-/// More seeds than a test run has time for: `COMPACTION_SEEDS=from..to`.
+/// Runs the additional seeds given in `COMPACTION_SEEDS=from..to`.
 #[test]
 fn more_seeds_when_asked() {
     let Ok(range) = std::env::var("COMPACTION_SEEDS") else {
@@ -377,20 +377,20 @@ fn a_compacted_log_holds_little_more_than_one_record_a_key() {
     let mut world = World::new(7);
     world.log.compact.as_mut().unwrap().dirty_ratio_min = 0;
     world.stop_cleanly(1, 2000, Duration::from_secs(3));
-    // The last of these is appended to; a start closes it.
+    // The active segment is not compacted. A restart closes it.
     world.stop_cleanly(2, 300, Duration::from_secs(3));
     world.stop_cleanly(1, 30, Duration::from_secs(3));
     world.verify();
     let model = world.model.borrow();
-    assert!(model.tombstones_gone > 0, "tombstones go after their time");
+    assert!(model.tombstones_gone > 0, "expired tombstones must be removed");
     assert!(
         model.emptied > 0,
-        "a producer's last batch stays without records"
+        "a producer's last batch must be kept as an empty batch"
     );
     let all: usize = model.partitions.values().map(|p| p.records.len()).sum();
     assert!(
         model.compacted * 2 > all as u64 / 3,
-        "{} of {all} records are gone",
+        "only {} of {all} records were removed",
         model.compacted
     );
 }

@@ -1,4 +1,4 @@
-//! Compaction where something else happens to the log meanwhile, or to what is in it.
+//! Compaction edge cases: unreadable records, corruption, a full disk and concurrent changes.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -25,7 +25,7 @@ fn compacted() -> LogConfig {
     }
 }
 
-/// A batch of one record of 1,000 bytes.
+/// Builds a batch with one record of 1,000 bytes.
 fn keyed(key: Option<&[u8]>, codec_is_wrong: bool) -> Bytes {
     let mut builder = BatchBuilder::new();
     builder.push(NewRecord {
@@ -36,7 +36,7 @@ fn keyed(key: Option<&[u8]>, codec_is_wrong: bool) -> Bytes {
     });
     let mut batch = builder.build().to_vec();
     if codec_is_wrong {
-        // As of a topic whose records nobody walked over: the header and the checksum are right.
+        // Simulate a topic whose records are not validated: the header and CRC are valid, but the records are not.
         let header = BatchHeader::parse(&batch).unwrap();
         let attributes = header.attributes.with_codec(Codec::Zstd);
         let timestamp = header.max_timestamp;
@@ -55,7 +55,7 @@ async fn fill(started: &Started, log: &Log, batches: usize, key: impl Fn(usize) 
     }
 }
 
-/// The base offsets of all batches.
+/// Returns the base offsets of all batches.
 async fn offsets(log: &Log) -> Vec<i64> {
     let (mut at, end) = (log.log_start(), log.durable_end().0);
     let mut found = Vec::new();
@@ -77,16 +77,16 @@ fn what_cannot_be_judged_stays() {
         fill(&started, &log, 40, |_| Some(1)).await;
         sleep(Duration::from_secs(2)).await;
         let left = offsets(&log).await;
-        assert_eq!(left[..2], [0, 1], "it cannot be read; it has no key");
-        assert!(left.len() < 20, "and the others go: {left:?}");
+        assert_eq!(left[..2], [0, 1], "the unreadable batch and the keyless record must be kept");
+        assert!(left.len() < 20, "superseded records must be removed: {left:?}");
     });
 }
 
-/// Who produces may send a record that compaction has no room to look at, and who consumes reads it:
-/// its batch stays, and so does the tombstone that deletes it.
+/// A producer can send a record that is too large for the cleaner to decompress but that consumers can read. Its batch
+/// must be kept, and so must the tombstone that deletes it.
 #[test]
 fn a_tombstone_stays_for_a_record_that_cannot_be_judged() {
-    // With so little memory no record is put together that is longer than 4 MiB.
+    // With this little memory, the cleaner cannot decompress records larger than 4 MiB.
     for (bytes, is_judged) in [(3 << 20, true), ((4 << 20) + 1, false)] {
         solo(&mut Simulation::new(1), &small(), move |started| {
             a_large_record_and_its_tombstone(started, bytes, is_judged)
@@ -125,14 +125,14 @@ async fn a_large_record_and_its_tombstone(started: Started, bytes: usize, is_jud
     }
     let left = offsets(&log).await;
     if is_judged {
-        assert!(left[0] > 2, "all three go: {left:?}");
+        assert!(left[0] > 2, "the record and both tombstones must be removed: {left:?}");
     } else {
-        assert_eq!(left[..3], [0, 1, 2], "what the tombstone deletes is there");
+        assert_eq!(left[..3], [0, 1, 2], "tombstones after an unreadable batch must be kept");
     }
-    assert!(left.len() < 20, "and the others go: {left:?}");
+    assert!(left.len() < 20, "superseded records must be removed: {left:?}");
 }
 
-/// Who began before a cleaning wants to go on to an end that now lies in a gap.
+/// A reader that started before a compaction may have an end offset that is now inside a gap.
 #[test]
 fn a_read_that_ends_in_a_gap_comes_to_its_end() {
     solo(&mut Simulation::new(1), &small(), |started| async move {
@@ -141,7 +141,7 @@ fn a_read_that_ends_in_a_gap_comes_to_its_end() {
         sleep(Duration::from_secs(1)).await;
         let (start, end) = (log.log_start(), log.durable_end().0);
         let all = offsets(&log).await;
-        assert!(all.len() < 40, "it is cleaned: {all:?}");
+        assert!(all.len() < 40, "log must be compacted: {all:?}");
         for upto in start + 1..=end {
             let (mut at, mut found) = (start, Vec::new());
             while at < upto {
@@ -157,7 +157,7 @@ fn a_read_that_ends_in_a_gap_comes_to_its_end() {
     });
 }
 
-/// A log of a hundred records of three keys that nothing has cleaned yet.
+/// Creates an uncompacted log with a hundred records over three keys.
 async fn dirty(started: &Started) -> Log {
     let config = LogConfig {
         compact: None,
@@ -177,15 +177,15 @@ fn a_file_that_the_disk_has_no_room_for_is_given_up_and_nothing_is_lost() {
         faults.fail_all(Matching::kind(IoKind::Write).on(".1.log"), ENOSPC);
         log.configure(compacted());
         sleep(Duration::from_secs(3)).await;
-        // Segments of which nothing stays take no room. The next has the newest record of each key
-        // so far, and waits as it is.
+        // Segments with no retained records need no space. The next segment has the latest record of each key so far,
+        // and stays unchanged.
         assert_eq!(offsets(&log).await, (75..100).collect::<Vec<_>>());
         faults.clear();
         sleep(Duration::from_secs(3)).await;
         let left = offsets(&log).await;
         assert!(
             left.len() < 25,
-            "it is cleaned when there is room: {left:?}"
+            "log must be compacted once space is available: {left:?}"
         );
     });
 }
@@ -198,7 +198,7 @@ fn on_a_full_disk_nothing_is_cleaned() {
         let log = dirty(&started).await;
         let (free, all) = dir::free_bytes(Path::new(DATA)).await.unwrap();
         faults.disk_bytes((all - free) / 2);
-        // The shard looks once a second.
+        // The shard samples free space once a second.
         sleep(Duration::from_secs(2)).await;
         log.configure(compacted());
         sleep(Duration::from_secs(3)).await;
@@ -208,12 +208,12 @@ fn on_a_full_disk_nothing_is_cleaned() {
         let left = offsets(&log).await;
         assert!(
             left.len() < 25,
-            "it is cleaned when there is room: {left:?}"
+            "log must be compacted once space is available: {left:?}"
         );
     });
 }
 
-/// A rotten segment is not copied; whoever reads it finds the damage, and nothing else is served.
+/// Compaction does not copy a corrupt segment, and reading it fails with a corruption error.
 #[test]
 fn what_is_rotten_is_neither_copied_nor_served() {
     let mut sim = Simulation::new(3);
@@ -242,15 +242,14 @@ fn what_is_rotten_is_neither_copied_nor_served() {
     });
 }
 
-/// Kafka's checksum of a batch leaves its offset out. Where cleaning has left a gap a wrong one may fit
-/// all the same.
+/// Kafka's batch CRC does not cover the base offset, so a corrupt offset inside a compaction gap looks plausible.
 #[test]
 fn an_offset_that_rots_into_a_gap_is_neither_copied_nor_served() {
     for compacts in [false, true] {
         let mut sim = Simulation::new(4);
         solo(&mut sim, &small(), move |started| async move {
             let log = started.log_with(0, compacted());
-            // Of four records one stays.
+            // One record in four is retained.
             let key = |number: usize| if number % 4 == 3 { number as u8 } else { 255 };
             fill(&started, &log, 100, |number| Some(key(number))).await;
             sleep(Duration::from_secs(3)).await;
@@ -267,7 +266,7 @@ fn an_offset_that_rots_into_a_gap_is_neither_copied_nor_served() {
                 let (position, bit) = gap(&sim.read_file(&path).unwrap())?;
                 Some((path, position, bit))
             })
-            .expect("something is cleaned and has a gap");
+            .expect("a compacted segment with an offset gap exists");
         sim.faults().corrupt(&path, position + 7, bit).unwrap();
         let checked = sim.run(async { verify(Path::new(DATA), None).await });
         assert_eq!(checked.problems.len(), 1, "{:?}", checked.problems);
@@ -284,7 +283,7 @@ fn an_offset_that_rots_into_a_gap_is_neither_copied_nor_served() {
     }
 }
 
-/// Nothing else could tell whether its offsets are as they were.
+/// Without the index's checksums, the segment's offsets cannot be validated.
 #[test]
 fn a_cleaned_segment_without_its_index_is_not_copied() {
     let mut sim = Simulation::new(5);
@@ -299,7 +298,7 @@ fn a_cleaned_segment_without_its_index_is_not_copied() {
     let names = sim.run(async move { dir::list(&listed).await.unwrap() });
     let mut names = names.into_iter().map(|entry| entry.name);
     let index = names.find(|name| name.ends_with(".1.index"));
-    let index = index.expect("something is cleaned");
+    let index = index.expect("a compacted segment exists");
     sim.faults()
         .corrupt(&directory.join(&index), 100, 1)
         .unwrap();
@@ -314,7 +313,7 @@ fn a_cleaned_segment_without_its_index_is_not_copied() {
     });
 }
 
-/// A batch behind a gap: where it begins, and a bit that makes its offset one of the gap's.
+/// Finds a batch after an offset gap. Returns its position and a bit whose flip moves its offset into the gap.
 fn gap(segment: &[u8]) -> Option<(u64, u8)> {
     let (mut position, mut next) = (0, None);
     for batch in batches(segment) {
@@ -347,14 +346,14 @@ fn nothing_is_made_of_a_log_that_was_dropped() {
                 );
                 fill(&started, &log, 60, |number| Some((number % 5) as u8)).await;
                 log.configure(compacted());
-                // In the midst of it, at another place each time.
+                // Drop the log during compaction, at a different point for each seed.
                 sleep(Duration::from_micros(20_000 + seed * 700)).await;
                 started.storage.drop_log(tp(0)).await;
                 sleep(Duration::from_secs(1)).await;
                 let directory = Path::new(DATA).join(tp(0).topic.to_string());
                 assert!(
                     !dir::exists(&directory).await.unwrap(),
-                    "its files are gone"
+                    "the dropped log's files must be deleted"
                 );
             },
         );
@@ -363,7 +362,7 @@ fn nothing_is_made_of_a_log_that_was_dropped() {
 
 const ORPHANS: [&str; 2] = ["00000000000000000000.7.log", "00000000000000000003.log"];
 
-/// A log that was cleaned, with what a killed cleaning leaves behind; its directory.
+/// Creates a compacted log with the orphan files of an interrupted compaction. Returns its directory.
 fn with_orphans(sim: &mut Simulation) -> PathBuf {
     solo(sim, &small(), move |started| async move {
         let log = started.log_with(0, compacted());
@@ -426,13 +425,13 @@ fn what_a_killed_cleaning_left_behind_goes_with_the_next() {
         let mut bases: Vec<_> = bases.map(|entry| entry.name[..20].to_owned()).collect();
         let count = bases.len();
         bases.dedup();
-        assert_eq!(bases.len(), count, "one file a segment: {names:?}");
+        assert_eq!(bases.len(), count, "expected one file per segment: {names:?}");
         assert!(offsets(&log).await.len() < 40);
     });
 }
 
-/// The checkpoint before the last one names the files that the cleaning has let go: nobody may go on
-/// from there, and what is in the new files may not be taken for an orphan's.
+/// The previous checkpoint references files that compaction has deleted. Recovery must not fall back to it, or the new
+/// files would be deleted as orphans.
 #[test]
 fn a_checkpoint_that_rots_after_a_cleaning_refuses_the_start_and_nothing_is_removed() {
     let config = StorageConfig {
@@ -453,7 +452,7 @@ fn a_checkpoint_that_rots_after_a_cleaning_refuses_the_start_and_nothing_is_remo
                 ..compacted()
             },
         );
-        // What this start has found.
+        // Checkpoint the recovered state.
         assert!(started.storage.checkpoint_now().await.unwrap());
         log.configure(compacted());
         sleep(Duration::from_secs(1)).await;

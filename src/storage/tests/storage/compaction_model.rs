@@ -1,7 +1,7 @@
-//! What compaction must leave: a model of every record, and the checks that compare a log with it.
+//! A model of every appended record, and checks that compare a compacted log with it.
 //!
-//! Whatever is read has to be in the model, at its offset, in its batch; and of each key the newest
-//! durable record has to be found, or it is a tombstone whose time is over.
+//! Every record read must be in the model at the same offset and in the same batch. The latest durable record of each
+//! key must be present, unless it is an expired tombstone.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,20 +42,20 @@ pub struct Partition {
 pub struct Model {
     pub partitions: BTreeMap<i32, Partition>,
     pub generation: u64,
-    /// Records that were found gone because they were superseded.
+    /// Number of records that compaction removed.
     pub compacted: u64,
     pub tombstones_gone: u64,
     pub emptied: u64,
 }
 
-/// What a log holds.
+/// The batches and records read from a log.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Held {
     pub batches: Vec<(i64, i64)>,
     pub records: Vec<(i64, i64)>,
 }
 
-/// What a start found is what was durable; the model forgets what was lost.
+/// Checks that recovery found all durable data, and removes lost non-durable data from the model.
 pub async fn check_start(model: &Rc<RefCell<Model>>, log: &Log) {
     {
         let mut model = model.borrow_mut();
@@ -64,7 +64,7 @@ pub async fn check_start(model: &Rc<RefCell<Model>>, log: &Log) {
             .entry(log.topic_partition().partition)
             .or_default();
         let end = log.appended_end().0;
-        assert_eq!(log.durable_end().0, end, "what a start finds is durable");
+        assert_eq!(log.durable_end().0, end, "recovered data must be durable");
         let lost = known.batches.split_off(&end);
         assert!(lost.values().all(|batch| !batch.durable), "{lost:?}");
         known.records.split_off(&end);
@@ -76,7 +76,7 @@ pub async fn check_start(model: &Rc<RefCell<Model>>, log: &Log) {
         assert!(log.log_start() <= known.log_start_asked);
         known.log_start_asked = log.log_start();
         known.log_start_durable = log.log_start();
-        // Where a producer goes on matters to nobody here, only what is kept of its batches.
+        // Sequence continuity is irrelevant here; only the retention of each producer's batches is checked.
         let batches = known.batches.values();
         let sequences = batches.map(|batch| (batch.producer, batch.sequence + 1_000));
         known.sequences = sequences.collect();
@@ -84,7 +84,7 @@ pub async fn check_start(model: &Rc<RefCell<Model>>, log: &Log) {
     check(model, log).await;
 }
 
-/// Batches of a piece, each compared with the model.
+/// Compares each batch in `bytes` with the model.
 fn compare(model: &RefCell<Model>, log: &Log, bytes: &Bytes, from: i64, held: &mut Held) {
     let model = model.borrow();
     let known = &model.partitions[&log.topic_partition().partition];
@@ -93,7 +93,7 @@ fn compare(model: &RefCell<Model>, log: &Log, bytes: &Bytes, from: i64, held: &m
         let batch = batch.unwrap();
         let (header, body) = (batch.header, &bytes[batch.range]);
         assert!(crc_is_valid(body));
-        assert!(header.last_offset() >= next, "the order never changes");
+        assert!(header.last_offset() >= next, "batches must stay in offset order");
         let was = &known.batches[&header.base_offset];
         assert_eq!(
             (header.last_offset(), header.partition_leader_epoch),
@@ -124,10 +124,10 @@ fn compare(model: &RefCell<Model>, log: &Log, bytes: &Bytes, from: i64, held: &m
     }
 }
 
-/// A read anywhere is answered with what follows there.
+/// Checks that a read at `at` returns the data that follows that offset.
 pub async fn read_some(model: &Rc<RefCell<Model>>, log: &Log, at: i64) {
     let end = log.durable_end().0;
-    // The log start may move past it meanwhile.
+    // The log start offset may advance past `at` during the read.
     let Ok(read) = log.read(at, end, 20_000, true).await else {
         assert!(at < log.log_start(), "a read at {at} fails");
         return;
@@ -157,7 +157,7 @@ async fn read_all(model: &Rc<RefCell<Model>>, log: &Log) -> Option<(Held, i64)> 
     Some((held, end))
 }
 
-/// Of each key the newest durable record is there, and of each producer the last batch.
+/// Checks that the log has the latest durable record of each key and the last batch of each producer.
 pub async fn check(model: &Rc<RefCell<Model>>, log: &Log) {
     let start_before = log.log_start();
     let Some((held, end)) = read_all(model, log).await else {
@@ -180,7 +180,7 @@ fn judge(model: &RefCell<Model>, log: &Log, held: &Held, start_before: i64, end:
     for (offset, (key, ..)) in known.records.range(..end) {
         newest.insert(key, *offset);
     }
-    // What has become durable while all was read may have superseded what was the newest.
+    // Records that became durable during the read may have superseded the latest record of a key.
     let later = known.records.range(end..log.durable_end().0);
     let later: BTreeSet<_> = later.map(|(_, (key, ..))| key).collect();
     for (key, offset) in newest.into_iter().filter(|(_, at)| *at >= start_before) {
@@ -191,11 +191,11 @@ fn judge(model: &RefCell<Model>, log: &Log, held: &Held, start_before: i64, end:
         let key = String::from_utf8_lossy(key);
         assert!(
             value.is_none(),
-            "{key}: the newest record at {offset} is gone"
+            "{key}: the newest record at {offset} was removed"
         );
         assert!(
             now_ms >= appended_ms + DELETE_RETENTION_MS,
-            "{key}: the tombstone at {offset} is gone after {} ms",
+            "{key}: the tombstone at {offset} was removed after {} ms",
             now_ms - appended_ms
         );
         gone_tombstones += 1;
@@ -204,8 +204,8 @@ fn judge(model: &RefCell<Model>, log: &Log, held: &Held, start_before: i64, end:
     for (base, batch) in known.batches.range(..end) {
         last.insert(batch.producer, (*base, batch.last));
     }
-    // A later batch of a producer takes the place of its last as soon as it is appended. Were it lost, so
-    // would be the cleaning: no checkpoint counts before it is durable. The next start looks again.
+    // A producer's new batch supersedes its last batch as soon as it is appended. If the new batch is lost, so is the
+    // compaction, because no checkpoint is written before the batch is durable. The next recovery checks this again.
     let later: BTreeSet<_> = known
         .batches
         .range(end..)
@@ -217,7 +217,7 @@ fn judge(model: &RefCell<Model>, log: &Log, held: &Held, start_before: i64, end:
     {
         assert!(
             held.batches.contains(&batch),
-            "{producer}: its last batch {batch:?} is gone"
+            "{producer}: its last batch {batch:?} was removed"
         );
     }
     let all = known.records.range(start_before..end).count();
@@ -229,7 +229,7 @@ fn judge(model: &RefCell<Model>, log: &Log, held: &Held, start_before: i64, end:
     model_ref.emptied += emptied as u64;
 }
 
-/// Lookups by time find the first record that is there, whatever has gone before it.
+/// Checks that timestamp lookups return the first matching record that compaction retained.
 async fn check_times(log: &Log, held: &Held, end: i64) {
     let times = held.records.iter().map(|(_, timestamp)| *timestamp);
     let Some(newest) = times.clone().max() else {
@@ -239,7 +239,7 @@ async fn check_times(log: &Log, held: &Held, end: i64) {
     let expected = held.records.iter().find(|(_, at)| *at >= wanted).copied();
     let by_time = log.offset_for_timestamp(wanted, end).await;
     let greatest = log.max_timestamp(end).await;
-    // What was cleaned or cut off meanwhile is not what was read.
+    // Skip the comparison if compaction or deletion changed the log in the meantime.
     let probe = Rc::new(RefCell::new(Vec::new()));
     let still = still_there(log, end, &probe).await;
     if !still || *probe.borrow() != held.records {

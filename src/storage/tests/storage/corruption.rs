@@ -1,4 +1,4 @@
-//! Damage to what was acknowledged is named and contained; a torn tail is not damage.
+//! Corruption of acknowledged data is reported and contained. A torn tail is not corruption.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use crate::checks::read_all;
 use crate::harness::{DATA, small};
 use crate::solo::{append, fill, logged, one, refused, restore, solo, tp, until_files_are_ready};
 
-/// A WAL large enough that nothing is freed.
+/// Returns a configuration whose WAL is large enough that no file is freed.
 pub fn roomy() -> StorageConfig {
     StorageConfig {
         wal_bytes: 16 << 20,
@@ -26,7 +26,7 @@ pub fn wal(generation: u64, seq: u64) -> PathBuf {
     PathBuf::from(format!("{DATA}/wal/{generation:010}-00000-{seq:010}.wal"))
 }
 
-/// Appends to three partitions, each batch in a commit of its own; the cover comes last.
+/// Appends to three partitions, each record batch in its own WAL batch, followed by a no-op batch.
 pub fn write_three(sim: &mut Simulation) {
     solo(sim, &roomy(), |started| async move {
         for _ in 0..3 {
@@ -43,8 +43,8 @@ pub fn write_three(sim: &mut Simulation) {
 fn a_rotten_record_takes_its_partition_out_of_service_and_no_other() {
     let mut sim = Simulation::new(1);
     write_three(&mut sim);
-    // The first file's first block is its header; commits of one block each follow. The fifth is
-    // the second batch of partition 1; its body begins after the two headers.
+    // Block 0 is the file header, followed by WAL batches of one block each. The fifth holds the second record batch of
+    // partition 1, whose body starts after the two headers.
     let place = 4096 * 5 + 96 + 96 + 80;
     sim.faults().corrupt(&wal(1, 1), place, 0x20).unwrap();
     for start in 0..3 {
@@ -71,12 +71,12 @@ fn a_rotten_record_takes_its_partition_out_of_service_and_no_other() {
                 assert_eq!(read_all(&log).await.len(), 3 + start);
                 fill(&started, &log, 1, 100).await;
             }
-            // Long enough for the past's files to go: what was found stays known.
+            // Wait until the old WAL files are deleted. The corruption must still be remembered.
             sleep(Duration::from_secs(10)).await;
             if start == 2 {
                 assert!(
                     !dir::exists(&wal(1, 1)).await.unwrap(),
-                    "the past is cleared away"
+                    "old WAL files must be deleted"
                 );
             }
         });
@@ -84,7 +84,7 @@ fn a_rotten_record_takes_its_partition_out_of_service_and_no_other() {
     }
 }
 
-/// Any record but the last ones of a partition: what lies behind it is served all the same.
+/// Corrupts any record except a partition's last, and checks that other partitions' later records are still served.
 pub fn a_rotten_record_hides_nothing_behind_it(seed: u64) {
     let mut sim = Simulation::new(seed);
     write_three(&mut sim);
@@ -111,7 +111,7 @@ fn a_rotten_record_anywhere_hides_nothing_behind_it() {
 fn a_rotten_commit_header_is_named_and_its_entries_are_served() {
     let mut sim = Simulation::new(2);
     write_three(&mut sim);
-    // Of a commit with an entry, and of the cover, which has none; one more commit names it.
+    // Corrupt the header of a batch with an entry, and of the final no-op batch, which has none.
     for block in [5, 10] {
         sim.faults()
             .corrupt(&wal(1, 1), 4096 * block + 20, 0x20)
@@ -121,7 +121,7 @@ fn a_rotten_commit_header_is_named_and_its_entries_are_served() {
             .problems
             .iter()
             .any(|damage| damage.file == wal(1, 1) && damage.position == 4096 * block);
-        assert_eq!(found, block == 5, "the last commit was never acknowledged");
+        assert_eq!(found, block == 5, "the no-op batch was never acknowledged, so it must not be reported");
     }
     solo(&mut sim, &roomy(), |started| async move {
         assert!(started.report.out_of_service.is_empty());
@@ -146,11 +146,11 @@ fn a_rotten_commit_without_any_header_is_noticed_by_what_does_not_follow() {
         assert_eq!(
             started.report.out_of_service,
             [tp(1)],
-            "its next batch does not follow"
+            "the offset gap must take the partition offline"
         );
         assert!(
             !started.report.unknown_losses,
-            "and the witness knows that it was all"
+            "the end marker must account for the whole loss"
         );
         assert_eq!(started.report.damage.len(), 2);
         assert_eq!(read_all(&started.log(0)).await.len(), 3);
@@ -173,7 +173,7 @@ fn an_unreadable_block_is_damage_too() {
 fn reads_that_fail_for_a_moment_cost_nothing() {
     for first in 0..12 {
         let mut sim = Simulation::new(3);
-        // No cover follows the last commits: nothing but themselves says that they were durable.
+        // No no-op batch follows the last batches, so nothing else proves that they were durable.
         solo(&mut sim, &roomy(), |started| async move {
             for _ in 0..3 {
                 for partition in 0..3 {
@@ -187,7 +187,7 @@ fn reads_that_fail_for_a_moment_cost_nothing() {
         faults.fail(reads(), first, EIO);
         faults.fail(reads(), first + 1, EIO);
         solo(&mut sim, &roomy(), |started| async move {
-            // Of those of the start, that is.
+            // Only reads during recovery should fail.
             faults.clear();
             assert!(started.report.damage.is_empty());
             for partition in 0..3 {
@@ -208,13 +208,13 @@ fn a_wal_file_whose_beginning_cannot_be_read_refuses_the_start_if_it_was_used() 
             }
         });
         sim.power_cut();
-        // Made ahead; the eighteenth commit is the first in it.
+        // This file is created in advance. The eighteenth WAL batch is the first in it.
         let path = wal(1, 2);
         for block in [0, 1] {
             sim.faults().unreadable(&path, 4096 * block).unwrap();
         }
         if commits == 3 {
-            // As a power cut may leave it that came while it was made.
+            // An unused file looks like one whose creation was interrupted by power loss.
             solo(&mut sim, &roomy(), |started| async move {
                 assert!(started.report.damage.is_empty());
                 assert_eq!(read_all(&started.log(0)).await.len(), 3);
@@ -237,7 +237,7 @@ fn a_wal_file_whose_beginning_cannot_be_read_refuses_the_start_if_it_was_used() 
 fn the_last_acknowledged_commit_is_covered_too() {
     let mut sim = Simulation::new(4);
     write_three(&mut sim);
-    // The ninth commit is the last but the cover.
+    // The ninth WAL batch is the last before the no-op batch.
     sim.faults()
         .corrupt(&wal(1, 1), 4096 * 9 + 96 + 96 + 80, 0x20)
         .unwrap();
@@ -246,7 +246,7 @@ fn the_last_acknowledged_commit_is_covered_too() {
     });
 }
 
-/// Batches of almost a file each, unsynced when the power fails: what is left of them may be in any file.
+/// Batches of almost one file each are unsynced at power loss, so any of their files may survive.
 #[test]
 fn a_rotten_record_before_unsynced_files_is_named() {
     let mut left = 0;
@@ -276,7 +276,7 @@ fn a_rotten_record_before_unsynced_files_is_named() {
             continue;
         }
         left += 1;
-        // The second commit, after one of 148 blocks.
+        // Find the second WAL batch, which follows one of 148 blocks.
         let rotten = (1..).map(|block| 4096 * block).find(|at| {
             let bytes = sim.read_file(&wal(1, 1)).unwrap();
             *at > 600_000 && bytes[*at..].starts_with(b"MCWT")
@@ -285,7 +285,7 @@ fn a_rotten_record_before_unsynced_files_is_named() {
         sim.faults().corrupt(&wal(1, 1), place, 0x20).unwrap();
         solo(&mut sim, &roomy(), move |started| async move {
             let is_named = started.report.out_of_service == [tp(1)];
-            // Its segment may have it already.
+            // The record may already be in its segment.
             let is_whole = !is_named && read_all(&started.log(1)).await.len() == 1;
             assert!(is_named || is_whole, "seed {seed}: {:?}", started.report);
         });
@@ -293,7 +293,7 @@ fn a_rotten_record_before_unsynced_files_is_named() {
     assert!(left > 10, "{left}");
 }
 
-/// A file may hold one commit, and nothing but the next file tell that it was durable.
+/// If a file holds a single WAL batch, only the next file may prove that it was durable.
 #[test]
 fn the_only_commit_of_a_file_is_missed_when_the_next_file_has_one() {
     for byte in [20, 96 + 96 + 80] {
@@ -309,7 +309,7 @@ fn the_only_commit_of_a_file_is_missed_when_the_next_file_has_one() {
         solo(&mut sim, &roomy(), move |started| async move {
             let report = &started.report;
             assert!(!report.damage.is_empty(), "byte {byte}: {report:?}");
-            // Without its header a commit's entries can be read all the same.
+            // The entries of a WAL batch are readable even if its header is corrupt.
             let lost = report.out_of_service == [tp(1)];
             let end = |index| started.log(index).durable_end().0;
             assert!(lost || end(1) == 1, "byte {byte}: {report:?}");
@@ -327,7 +327,7 @@ fn a_torn_tail_is_no_damage() {
         }
     });
     sim.run_until_idle();
-    // The process ended before a cover was written: the third commit proves nothing about itself.
+    // The process exited before writing a no-op batch, so nothing proves that the third batch was durable.
     sim.faults()
         .corrupt(&wal(1, 1), 4096 * 3 + 96 + 96 + 80, 0x20)
         .unwrap();
@@ -339,14 +339,14 @@ fn a_torn_tail_is_no_damage() {
     });
 }
 
-/// A torn commit is sealed away, its offsets get other records, and it becomes whole again.
+/// A torn WAL batch is cut off by a seal, its offsets are reused, and then it becomes valid again.
 pub fn a_torn_commit_comes_back(seed: u64) {
     let mut sim = Simulation::new(seed);
     solo(&mut sim, &roomy(), |started| async move {
         let log = started.log(0);
         fill(&started, &log, 1, 100).await;
         fill(&started, &log, 1, 100).await;
-        // One commit of two batches.
+        // One WAL batch with two record batches.
         fill(&started, &log, 2, 100).await;
     });
     sim.run_until_idle();
@@ -359,13 +359,13 @@ pub fn a_torn_commit_comes_back(seed: u64) {
         read_all(&log).await
     });
     sim.power_cut();
-    // Even if the old commit becomes whole again, it stays sealed away.
+    // Even if the old WAL batch becomes valid again, it is beyond the seal and must not be replayed.
     sim.faults().corrupt(&wal(1, 1), place, 0x20).unwrap();
     let third = solo(&mut sim, &roomy(), |started| async move {
         let log = started.log(0);
         read_all(&log).await
     });
-    assert_eq!(second, third, "what was sealed away is served");
+    assert_eq!(second, third, "data beyond the seal was replayed");
 }
 
 #[test]
@@ -377,7 +377,7 @@ fn nothing_past_a_seal_is_replayed() {
 fn a_missing_wal_file_is_damage() {
     let mut sim = Simulation::new(7);
     solo(&mut sim, &roomy(), |started| async move {
-        // The write-behind task is left behind on purpose: nothing is large enough for it.
+        // Each partition stays below the segment flush threshold, so the data is only in the WAL.
         for round in 0..40 {
             for partition in 0..3 {
                 fill(&started, &started.log(partition), 1, 16_000).await;
@@ -402,7 +402,7 @@ pub fn checkpoint(generation: u64) -> PathBuf {
     PathBuf::from(format!("{DATA}/checkpoint/{generation:010}-00000.a"))
 }
 
-/// Where the groups of a checkpoint file begin.
+/// Returns the positions of the records in a checkpoint file.
 pub fn groups(sim: &mut Simulation, path: &Path) -> Vec<u64> {
     let bytes = sim.read_file(path).unwrap();
     let blocks = bytes.chunks(4096).enumerate().skip(1);
@@ -423,7 +423,7 @@ async fn segments_are_there(log: &tailwater_storage::Log) -> bool {
 
 #[test]
 fn a_rotten_only_checkpoint_that_has_freed_something_is_refused_and_nothing_is_removed() {
-    // The second generation has a file of seals before its ring, and the first one's files are gone.
+    // In the second generation, a file of seals precedes the ring and the first generation's files are deleted.
     for generation in [1, 2] {
         let mut sim = Simulation::new(8 + generation);
         for _ in 0..generation {
@@ -457,9 +457,8 @@ fn a_rotten_only_checkpoint_that_has_freed_something_is_refused_and_nothing_is_r
     }
 }
 
-/// A power cut may undo the removal of some files that a checkpoint has retired, and not of others: the
-/// WAL is back without its own checkpoint. If the one that retired both rots, it is named, and not the
-/// one that is gone.
+/// Power loss can undo the deletion of only some retired files, restoring a WAL without its checkpoint. If the
+/// checkpoint that retired both is corrupt, the error must name that checkpoint, not the missing one.
 #[test]
 fn a_rotten_checkpoint_that_retired_an_older_one_is_named_in_its_place() {
     let mut sim = Simulation::new(10);
@@ -492,7 +491,7 @@ fn a_rotten_checkpoint_that_retired_an_older_one_is_named_in_its_place() {
     let last = *groups(&mut sim, &checkpoint(2)).last().unwrap();
     sim.faults().corrupt(&checkpoint(2), last + 60, 1).unwrap();
     let StorageError::Corrupt(damage) = refused(&mut sim, &small(), 1) else {
-        panic!("refused for something else");
+        panic!("startup failed with an unexpected error");
     };
     assert_eq!((&damage.file, damage.position), (&checkpoint(2), last));
 }
@@ -528,7 +527,7 @@ fn a_checkpoint_torn_when_it_was_written_is_no_damage() {
     solo(&mut sim, &roomy(), |started| async move {
         fill(&started, &started.log(0), 2, 100).await;
         assert!(started.storage.checkpoint_now().await.unwrap());
-        // It ends before any commit could say that the checkpoint is durable.
+        // Exit before any WAL batch can reference the checkpoint as durable.
     });
     sim.run_until_idle();
     sim.faults().corrupt(&checkpoint(1), 4096 + 60, 1).unwrap();

@@ -1,4 +1,4 @@
-//! What was acknowledged as durable is there after any crash: all of it, once, in order.
+//! Data acknowledged as durable survives any crash: completely, exactly once and in order.
 
 use std::time::Duration;
 
@@ -8,9 +8,8 @@ use crate::harness::World;
 
 const HOUR_MS: u64 = 3_600_000;
 
-/// Gives a history one of three loads: the usual one, one that moves log starts all the time over
-/// small segments, and one that rests at times and keeps records for an hour by a clock that is
-/// set back: `true`.
+/// Selects one of three workloads by seed: the default; frequent log start changes over small segments; or idle periods
+/// with one-hour retention. Returns `true` for the last, which runs with the clock set back.
 fn vary(world: &mut World, seed: u64) -> bool {
     match seed / 4 % 3 {
         0 => {}
@@ -26,7 +25,7 @@ fn vary(world: &mut World, seed: u64) -> bool {
     seed / 4 % 3 == 2
 }
 
-/// Starts again and again, each time cut at another operation, with other shard counts.
+/// Restarts repeatedly, each time with a crash at a random I/O operation and a random shard count.
 fn crash_again_and_again(seed: u64, kinds: &[CutKind], starts: u32) {
     let mut world = World::new(seed);
     let jumps = vary(&mut world, seed);
@@ -44,7 +43,7 @@ fn crash_again_and_again(seed: u64, kinds: &[CutKind], starts: u32) {
         } else {
             CutMoment::Completed
         };
-        // Early cuts hit recovery itself, late ones a WAL that has been recycled.
+        // Early crashes hit recovery itself, and late ones a recycled WAL.
         let nth = match next(3) {
             0 => next(60) + 1,
             1 => next(400) + 1,
@@ -52,7 +51,7 @@ fn crash_again_and_again(seed: u64, kinds: &[CutKind], starts: u32) {
         };
         world.sim.cut_at_io(nth, moment, kind);
         if jumps {
-            // Back only: what is younger than the clock says is not old.
+            // Only jump backwards: records with future timestamps must not be treated as expired.
             world.sim.jump_wall_clock(-(next(3 * HOUR_MS) as i64));
         }
         let shards = u16::try_from(next(3) + 1).unwrap();
@@ -107,7 +106,7 @@ fn kills_and_power_cuts_mixed_lose_nothing_that_was_durable() {
     }
 }
 
-/// More seeds than a test run has time for: `STORAGE_SEEDS=from..to cargo test ... more_seeds`.
+/// Runs additional seeds: `STORAGE_SEEDS=from..to cargo test ... more_seeds`.
 #[test]
 fn more_seeds_when_asked() {
     let Ok(range) = std::env::var("STORAGE_SEEDS") else {
@@ -119,7 +118,7 @@ fn more_seeds_when_asked() {
     }
 }
 
-/// One history of a seed, of any kind.
+/// Runs one crash history, with the crash kinds chosen by the seed.
 pub fn history(seed: u64) {
     let kinds: &[CutKind] = match seed % 4 {
         0 => &[CutKind::Kill],

@@ -1,5 +1,5 @@
-//! A sync that fails ends the process. What the next start serves is durable all the same: what the
-//! sync was to cover is still read, but no later sync covers it.
+//! A failed fsync terminates the process. Its data remains readable, but no later fsync persists it. Everything served
+//! after the restart must be durable nonetheless.
 
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ fn what_a_start_serves_after_a_failed_sync_is_durable() {
         });
         let ending = sim.run_until_ended(process);
         assert!(matches!(ending, Ending::Fatal(_)), "{ending:?}");
-        // A consumer of this start sees them, twice.
+        // Read the records after each of two restarts, as a consumer would.
         let mut seen = Vec::new();
         for start in 0..2 {
             let served = solo(&mut sim, &roomy(), |started| async move {
@@ -45,14 +45,14 @@ fn what_a_start_serves_after_a_failed_sync_is_durable() {
             assert!(start == 0 || served == seen);
             seen = served;
         }
-        assert_eq!(seen.len(), 4, "what was written is served");
+        assert_eq!(seen.len(), 4, "written records must be served");
         sim.power_cut();
         solo(&mut sim, &roomy(), |started| async move {
             assert!(started.report.damage.is_empty(), "{:?}", started.report);
             let log = started.log(0);
-            assert_eq!(read_all(&log).await, seen, "what was seen is there");
+            assert_eq!(read_all(&log).await, seen, "records that were served must survive power loss");
             fill(&started, &log, 1, 100).await;
-            // Long enough for the past's files to go.
+            // Wait until the old WAL files are deleted.
             sleep(Duration::from_secs(10)).await;
             let wal = dir::list(&roomy().wal_path()).await.unwrap();
             assert!(wal.iter().all(|file| file.name.starts_with("0000000004")));
@@ -60,8 +60,8 @@ fn what_a_start_serves_after_a_failed_sync_is_durable() {
     }
 }
 
-/// The file has its blocks from the process whose sync failed. Written over, they are durable, but
-/// not what no later sync covers: that the file had grown.
+/// The file's blocks were allocated by the process whose fsync failed. Overwriting makes their data durable, but no
+/// later fsync persists the file's growth.
 #[test]
 fn a_segment_whose_sync_failed_is_durable_once_it_is_written_again() {
     for seed in 0..20 {
@@ -70,7 +70,7 @@ fn a_segment_whose_sync_failed_is_durable_once_it_is_written_again() {
         let batches = 28 + usize::try_from(seed % 4).unwrap();
         let (process, _) = boot(&mut sim, &small(), both(), move |started| async move {
             faults.fail(Matching::kind(IoKind::Sync).on(".log"), 0, EIO);
-            // One commit, so that the next process has as much to write as this one.
+            // Use one WAL batch, so that the next process has the same amount to flush.
             fill(&started, &started.log(0), batches, 900).await;
             sleep(Duration::from_secs(10)).await;
         });
@@ -82,7 +82,7 @@ fn a_segment_whose_sync_failed_is_durable_once_it_is_written_again() {
                 assert!(started.report.damage.is_empty(), "{:?}", started.report);
                 let log = started.log(0);
                 let read = read_all(&log).await;
-                // The WAL's ring turns, until nothing but the segment has it.
+                // Cycle the WAL ring until the data exists only in the segment.
                 let other = started.log(1);
                 fill(&started, &other, if start == 0 { 1 } else { 200 }, 9000).await;
                 sleep(Duration::from_secs(1)).await;
@@ -95,7 +95,7 @@ fn a_segment_whose_sync_failed_is_durable_once_it_is_written_again() {
     }
 }
 
-/// Boots again and again, each time until some sync fails, with power cuts in between.
+/// Restarts repeatedly, each time running until an fsync fails, with random power loss in between.
 fn syncs_fail_again_and_again(seed: u64) {
     let mut world = World::new(seed);
     let mut random = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
@@ -118,7 +118,7 @@ fn syncs_fail_again_and_again(seed: u64) {
             .sim
             .faults()
             .fail(Matching::kind(kind), next(150), EIO);
-        // Few directories are synced: some processes are killed before one fails.
+        // Directory fsyncs are rare, so kill the process if none has failed by now.
         world.sim.run_for(Duration::from_secs(2));
         if world.sim.is_running(process) {
             world.sim.kill(process);

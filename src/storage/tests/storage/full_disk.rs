@@ -1,5 +1,5 @@
-//! A disk that fills up, by what is logged or by what others write: appends are refused, reads and
-//! deletions go on, and when there is room all goes on.
+//! When the disk fills up, through appends or another process, appends are rejected while reads and deletions continue.
+//! Appends resume once space is available.
 
 use std::cell::Cell;
 use std::path::Path;
@@ -45,11 +45,11 @@ fn a_full_disk_refuses_appends_before_it_is_full_and_recovers() {
             sleep(Duration::from_millis(20)).await;
         }
         assert!(started.storage.is_full());
-        assert_eq!(read_all(&log).await.len(), appended, "reads go on");
+        assert_eq!(read_all(&log).await.len(), appended, "reads must work on a full disk");
         let ticket = log.advance_log_start(log.durable_end().0).unwrap();
         started.storage.durable(ticket).await.unwrap();
         sleep(Duration::from_secs(3)).await;
-        assert!(!started.storage.is_full(), "deletions go on, and make room");
+        assert!(!started.storage.is_full(), "deletions must free space on a full disk");
         fill(&started, &log, 1, 100).await;
     });
 }
@@ -66,7 +66,7 @@ fn a_disk_that_fills_up_in_a_moment_refuses_before_it_is_full_too() {
     solo(&mut sim, &config, |started| async move {
         let log = started.log(0);
         sleep(Duration::from_millis(10)).await;
-        // Nobody looks at the disk by the clock within this time.
+        // The disk fills before the next periodic free space check.
         loop {
             started.storage.room().await;
             match append(&log, one(30_000, wall_clock_ms()), Sync::Durable) {
@@ -82,7 +82,7 @@ fn a_disk_that_fills_up_in_a_moment_refuses_before_it_is_full_too() {
     });
 }
 
-/// Appends until it is refused, and says how much was acknowledged.
+/// Appends until the disk is full. Returns the number of acknowledged batches per partition.
 async fn append_until_full(started: &Started, partitions: i32, bytes: usize) -> Vec<usize> {
     let mut acknowledged = vec![0; usize::try_from(partitions).unwrap()];
     for partition in (0..partitions).cycle() {
@@ -92,7 +92,7 @@ async fn append_until_full(started: &Started, partitions: i32, bytes: usize) -> 
             Ok(done) => {
                 let durable = started.storage.durable(done.ticket);
                 let waited = timeout(Duration::from_secs(30), durable).await;
-                waited.expect("appends never hang").unwrap();
+                waited.expect("append timed out").unwrap();
                 acknowledged[usize::try_from(partition).unwrap()] += 1;
             }
             Err(StorageError::DiskFull) => break,
@@ -102,8 +102,8 @@ async fn append_until_full(started: &Started, partitions: i32, bytes: usize) -> 
     acknowledged
 }
 
-/// Another program takes all the disk at once, in the middle of write-behind, checkpoints and new
-/// WAL files, as soon as so many batches are acknowledged.
+/// After `before` batches are acknowledged, another process fills the whole disk at once, during segment flushes,
+/// checkpoints and WAL file creation.
 fn a_foreign_file_takes_it_all(seed: u64, before: usize) {
     let mut sim = Simulation::new(seed);
     let config = StorageConfig {
@@ -120,28 +120,28 @@ fn a_foreign_file_takes_it_all(seed: u64, before: usize) {
         let (free, all) = dir::free_bytes(Path::new(DATA)).await.unwrap();
         faults.disk_bytes(all - free);
         append_until_full(&started, 20, 4000).await;
-        // A while in which everything that writes finds that it cannot.
+        // Give every background writer time to hit the full disk.
         sleep(Duration::from_secs(5)).await;
         assert!(started.storage.is_full());
         let mut counts = Vec::new();
         for partition in 0..20 {
             let log = started.log(partition);
             let end = usize::try_from(log.appended_end().0).unwrap();
-            assert_eq!(read_all(&log).await.len(), end, "reads go on");
+            assert_eq!(read_all(&log).await.len(), end, "reads must work on a full disk");
             counts.push(end);
         }
-        // Deletions are logged on a disk without a free byte: metadata, and log starts.
+        // Deletions, both metadata entries and log start changes, must be logged even with no free space.
         for partition in 10..20 {
             let entry = started.storage.append_metadata(Bytes::from_static(b"gone"));
             let durable = timeout(Duration::from_secs(5), started.storage.durable(entry));
-            durable.await.expect("a deletion never hangs").unwrap();
+            durable.await.expect("deletion timed out").unwrap();
             started.storage.drop_log(tp(partition)).await;
             let ticket = started.log(partition - 10).advance_log_start(1);
             let durable = timeout(
                 Duration::from_secs(5),
                 started.storage.durable(ticket.unwrap()),
             );
-            durable.await.expect("nor does a log start").unwrap();
+            durable.await.expect("log start change timed out").unwrap();
         }
         faults.disk_bytes(64 << 20);
         sleep(Duration::from_secs(3)).await;
@@ -181,17 +181,17 @@ fn a_disk_that_was_full_from_the_start_takes_deletions() {
     let faults = sim.faults();
     solo(&mut sim, &config, move |started| async move {
         sleep(Duration::from_secs(1)).await;
-        // No room for another WAL file, and still some above the reserve.
+        // Leave some space above the reserve, but not enough for another WAL file.
         let (free, all) = dir::free_bytes(Path::new(DATA)).await.unwrap();
         faults.disk_bytes(all - free + (4 << 20) + (100 << 10));
         sleep(Duration::from_secs(2)).await;
-        // Each a commit of its own: the WAL is used up long before the disk is.
+        // Each append gets its own WAL batch, so the WAL fills long before the disk does.
         let acknowledged = append_until_full(&started, 3, 10).await;
         assert!(acknowledged.iter().sum::<usize>() > 10, "{acknowledged:?}");
         for _ in 0..20 {
             let entry = started.storage.append_metadata(Bytes::from_static(b"gone"));
             let durable = timeout(Duration::from_secs(5), started.storage.durable(entry));
-            durable.await.expect("a deletion never hangs").unwrap();
+            durable.await.expect("deletion timed out").unwrap();
         }
         faults.disk_bytes(64 << 20);
         sleep(Duration::from_secs(2)).await;
@@ -199,7 +199,7 @@ fn a_disk_that_was_full_from_the_start_takes_deletions() {
     });
 }
 
-/// Tails of some logs, and then a disk with just so much room.
+/// Writes unflushed data to several logs, then limits the disk to `left` free bytes.
 fn tails_and_then_only(sim: &mut Simulation, config: &StorageConfig, left: u64) {
     solo(sim, config, |started| async move {
         for partition in 0..40 {
@@ -218,7 +218,7 @@ fn a_start_without_room_for_another_wal_file_clears_its_past_away() {
         disk_reserve_bytes: 4 << 20,
         ..small()
     };
-    // More tails than can be carried at once, and no file to carry more to.
+    // More unflushed data than can be relocated at once, and no space for another WAL file.
     tails_and_then_only(&mut sim, &config, 4 << 20);
     solo(&mut sim, &config, |started| async move {
         sleep(Duration::from_secs(5)).await;
@@ -243,7 +243,7 @@ fn a_start_on_a_full_disk_reads_and_deletes_and_refuses_appends() {
         disk_reserve_bytes: 4 << 20,
         ..small()
     };
-    // For the root file, the seals and a WAL file much smaller than the first one should be.
+    // Enough space for the `root` file, the seals and a much smaller first WAL file than configured.
     tails_and_then_only(&mut sim, &config, 160 << 10);
     let faults = sim.faults();
     solo(&mut sim, &config, move |started| async move {
@@ -256,11 +256,11 @@ fn a_start_on_a_full_disk_reads_and_deletes_and_refuses_appends() {
         for partition in 0..10 {
             let ticket = started.log(partition).advance_log_start(1).unwrap();
             let durable = timeout(Duration::from_secs(5), started.storage.durable(ticket));
-            durable.await.expect("a log start never hangs").unwrap();
+            durable.await.expect("log start change timed out").unwrap();
         }
         faults.disk_bytes(64 << 20);
         sleep(Duration::from_secs(3)).await;
-        // Larger than the WAL file that there was room for.
+        // These batches are larger than the reduced first WAL file.
         fill(&started, &started.log(0), 5, 100_000).await;
         fill(&started, &started.log(1), 40, 4000).await;
         started.storage.check_invariants();
@@ -291,7 +291,7 @@ fn a_disk_without_a_free_byte_refuses_the_start_and_keeps_everything() {
     });
 }
 
-/// The write with this number to the WAL finds no room.
+/// Fails the `nth` write to the WAL with `ENOSPC`.
 fn a_write_finds_no_room(nth: u64, seed: u64) {
     let mut sim = Simulation::new(seed);
     let faults = sim.faults();
@@ -299,7 +299,7 @@ fn a_write_finds_no_room(nth: u64, seed: u64) {
     let count = acknowledged.clone();
     let (process, _) = boot(&mut sim, &small(), both(), move |started| async move {
         faults.fail(Matching::kind(IoKind::Write).on(".wal"), nth, ENOSPC);
-        // The next file is in use when it ends, and not freed yet.
+        // Continue until the next file is in use, but stop before it is freed.
         let mut more = 20;
         while more > 0 {
             more -= i32::from(!faults.errors_left());
@@ -330,13 +330,13 @@ fn a_write_finds_no_room(nth: u64, seed: u64) {
         let had = acknowledged.get();
         assert!(
             there >= had,
-            "write {nth}, seed {seed}: {there} of {had} are there"
+            "write {nth}, seed {seed}: recovered only {there} of {had} acknowledged batches"
         );
     });
 }
 
-/// A write that says it found no room may have been made all the same: a file's header too, whose
-/// place in the stream the next file is given.
+/// A write that fails with `ENOSPC` may still have reached the disk. That includes a file header whose LSN range is
+/// then reassigned to the next file.
 #[test]
 fn whatever_write_to_the_wal_finds_no_room_nothing_acknowledged_is_lost() {
     for nth in 0..40 {

@@ -1,4 +1,4 @@
-//! One commit serves every partition of the shard, with one sync whatever their number.
+//! Group commit: one WAL batch serves all partitions of a shard with a single fsync.
 
 use std::time::Duration;
 
@@ -48,7 +48,7 @@ fn there_is_never_more_than_one_sync_a_commit() {
                 };
                 last = Some(append(log, one(100, 0), sync).unwrap().ticket);
             }
-            // Some wait for the write alone, as `acks=1` does.
+            // Some rounds wait only for the write, as `acks=1` does.
             if round % 5 == 0 {
                 started.storage.written(last.unwrap()).await.unwrap();
             }
@@ -58,8 +58,8 @@ fn there_is_never_more_than_one_sync_a_commit() {
         started.storage.durable(last.unwrap()).await.unwrap();
         let after = io_stats().class(IoClass::Commit);
         let (writes, syncs) = (after.writes - before.writes, after.syncs - before.syncs);
-        assert!(syncs <= writes, "{syncs} syncs for {writes} commits");
-        assert!(writes < 4000 / 4, "{writes} commits for 4000 appends");
+        assert!(syncs <= writes, "{syncs} fsyncs for {writes} WAL writes");
+        assert!(writes < 4000 / 4, "{writes} WAL writes for 4000 appends");
     });
 }
 
@@ -76,7 +76,7 @@ fn an_idle_flusher_covers_its_last_commit_once() {
         assert_eq!(
             io_stats().class(IoClass::Commit).writes - before,
             2,
-            "one commit, one cover"
+            "expected one WAL batch and one no-op batch"
         );
     });
 }
@@ -102,20 +102,20 @@ fn write_cached_bytes_are_synced_when_their_time_comes_and_not_before() {
         assert_eq!(
             (syncs(), log.durable_end().0),
             (0, 0),
-            "flush.ms has not come due"
+            "must not fsync before flush.ms"
         );
         sleep(Duration::from_millis(20)).await;
-        assert_eq!((syncs(), log.durable_end().0), (1, 1), "flush.ms has");
+        assert_eq!((syncs(), log.durable_end().0), (1, 1), "must fsync after flush.ms");
 
         append(&log, one(6_000, 0), Sync::Cached).unwrap();
         append(&log, one(6_000, 0), Sync::Cached).unwrap();
         sleep(Duration::from_millis(50)).await;
-        assert_eq!(log.durable_end().0, 3, "flush.bytes has come due");
+        assert_eq!(log.durable_end().0, 3, "must fsync at flush.bytes");
 
         let appended = append(&log, one(50, 0), Sync::Cached).unwrap();
         started.storage.written(appended.ticket).await.unwrap();
         started.storage.durable(appended.ticket).await.unwrap();
-        assert_eq!(log.durable_end().0, 4, "somebody waits for it");
+        assert_eq!(log.durable_end().0, 4, "must fsync when a caller waits for durability");
     });
 }
 

@@ -1,4 +1,4 @@
-//! A machine with a data directory, a model of what it must hold, and a workload.
+//! Test harness: a simulated machine with a data directory, a model of its expected contents, and a workload.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -20,10 +20,10 @@ use crate::checks::{check_damaged, check_log, check_metadata, set_producers};
 
 pub const DATA: &str = "/data";
 
-/// By then write-cached bytes have been synced: `flush.ms` and what the slowest disk takes.
+/// Deadline for fsyncing write-cached data: `flush.ms` plus the latency of the slowest disk.
 const CACHED_MAX: Duration = Duration::from_millis(250);
 
-/// A small configuration: files are recycled, carried and rolled all the time.
+/// Returns a configuration with small limits, so that WAL recycling, relocation and segment rolls happen constantly.
 pub fn small() -> StorageConfig {
     StorageConfig {
         wal_bytes: 1 << 20,
@@ -43,7 +43,7 @@ pub fn small() -> StorageConfig {
     }
 }
 
-/// One batch as the model remembers it.
+/// The model of one record batch.
 #[derive(Debug, Clone)]
 pub struct Known {
     pub base: i64,
@@ -55,7 +55,7 @@ pub struct Known {
     pub durable: bool,
 }
 
-/// One partition as the model remembers it.
+/// The model of one partition.
 #[derive(Debug, Default)]
 pub struct Partition {
     pub batches: Vec<Known>,
@@ -64,42 +64,42 @@ pub struct Partition {
     pub sequence: i32,
 }
 
-/// What the directory must hold.
+/// The expected contents of the data directory.
 #[derive(Default)]
 pub struct Model {
     pub partitions: BTreeMap<TopicPartition, Partition>,
-    /// Topics by id: how many partitions, and whether they are write-cached.
+    /// Partition count and write caching setting of each topic, by topic ID.
     pub topics: BTreeMap<Uuid, (i32, bool)>,
     pub metadata: Vec<Bytes>,
     pub metadata_durable: usize,
-    /// How the last process ended: after a power cut only what is durable must be there.
+    /// Whether a power loss has occurred, after which only durable data must be present.
     pub power_was_cut: bool,
     pub generation: u64,
     pub reports: Vec<RecoveryReport>,
-    /// Partitions whose damage is expected.
+    /// Whether the test has injected corruption.
     pub damage_expected: bool,
-    /// And all of it is of what can be made again: no log misses anything.
+    /// Whether the corruption only affects files that can be rebuilt, so that no log may lose data.
     pub damage_costs_nothing: bool,
-    /// A start was refused, since metadata are damaged.
+    /// Whether startup failed because of corrupt metadata.
     pub refused: bool,
     pub starts: u32,
 }
 
-/// What the workload may do.
+/// Workload parameters.
 #[derive(Debug, Clone)]
 pub struct Load {
     pub log: LogConfig,
     pub value_bytes_max: u64,
-    /// In a thousand steps, how many move a log start.
+    /// Log start changes per thousand steps.
     pub log_starts: u64,
     pub metadata: u64,
-    /// Microseconds between appends, at most.
+    /// Maximum pause between appends, in microseconds.
     pub pause_us_max: u64,
-    /// Stop after so many steps a shard; the process then shuts down.
+    /// Number of steps per shard after which the process shuts down.
     pub steps: Option<u64>,
-    /// In a thousand steps, how many are followed by a rest in which nothing is appended.
+    /// Idle periods per thousand steps.
     pub rests: u64,
-    /// Before it shuts down, the process idles so long.
+    /// Idle time before shutdown.
     pub stays: Duration,
 }
 
@@ -130,7 +130,7 @@ pub struct World {
     pub config: StorageConfig,
     pub load: Load,
     pub stop: Rc<Cell<bool>>,
-    /// Shards that have checked their logs in the current boot.
+    /// Number of shards that have checked their logs since the last startup.
     pub ready: Rc<Cell<u16>>,
     pub storages: Rc<RefCell<Vec<Storage>>>,
 }
@@ -153,7 +153,7 @@ impl World {
     }
 
     pub fn topic(&self, id: u128, partitions: i32, cached: bool) -> Uuid {
-        // Mixed as a random id would be.
+        // Spread the bits like a random ID.
         let id = Uuid::from_u128(id.wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835));
         self.model
             .borrow_mut()
@@ -168,7 +168,7 @@ impl World {
         self.ready.set(0);
         self.storages.borrow_mut().clear();
         let starts = self.model.borrow().starts;
-        // Now with a staging ring, now without: each start finds what the one before had.
+        // Vary the staging ring location between startups. Each must find the previous one's rings.
         let places = [None, Some("/memory"), Some(STAGING_DIR_NAME)];
         let place = places[(self.sim.seed() / 4 + u64::from(starts)) as usize % places.len()];
         self.config.staging_dir = place.map(PathBuf::from);
@@ -187,7 +187,7 @@ impl World {
             .boot(shards, move |shard| Rc::clone(&boot).main(shard))
     }
 
-    /// Runs until the process has ended, and notes how.
+    /// Runs until the process exits, and records how it ended.
     pub fn ended(&mut self, process: Process) -> Ending {
         let ending = self.sim.run_until_ended(process);
         self.note(&ending);
@@ -198,11 +198,11 @@ impl World {
         self.storages.borrow_mut().clear();
         self.model.borrow_mut().power_was_cut |= matches!(ending, Ending::PowerCut);
         if let Ending::Fatal(reason) = ending {
-            panic!("the process ended itself: {reason}");
+            panic!("the process hit a fatal error: {reason}");
         }
     }
 
-    /// Every checksum, chain and index holds, once all that was under way has landed.
+    /// Waits for in-flight I/O, then verifies every checksum, WAL chain and index.
     pub fn verify(&mut self) {
         self.sim.run_until_idle();
         let wal_dir = self.config.wal_dir.clone();
@@ -212,18 +212,18 @@ impl World {
         let problems = &report.problems;
         assert!(
             problems.is_empty(),
-            "verification finds fault: {problems:?}"
+            "verification found problems: {problems:?}"
         );
     }
 
-    /// The same, unless the crash came before there was a root file.
+    /// Runs [`Self::verify`], unless the crash happened before the `root` file was created.
     pub fn verify_if_begun(&mut self) {
         if self.model.borrow().generation > 0 {
             self.verify();
         }
     }
 
-    /// Boots, lets all shards check what they find, and shuts down.
+    /// Starts up, lets all shards check their recovered logs, and shuts down.
     pub fn check(&mut self, shards: u16) {
         let load = std::mem::replace(
             &mut self.load,
@@ -280,8 +280,7 @@ impl Boot {
             set_producers(&self.model, log);
         }
         self.ready.set(self.ready.get() + 1);
-        // Nothing is appended before every shard has compared: the model tells one boot's end
-        // from the next one's beginning.
+        // Append nothing until every shard has checked its logs, so that the model keeps successive runs apart.
         while self.ready.get() < self.shards {
             sleep(Duration::from_micros(200)).await;
         }
@@ -313,8 +312,8 @@ impl Boot {
         .await;
         let recovered = match recovered {
             Err(StorageError::Corrupt(damage)) if self.model.borrow().damage_expected => {
-                // Nobody can do without metadata.
-                assert!(damage.what.contains("metadata"), "refused: {damage}");
+                // Only corrupt metadata may fail startup.
+                assert!(damage.what.contains("metadata"), "unexpected startup failure: {damage}");
                 self.model.borrow_mut().refused = true;
                 return;
             }
@@ -323,14 +322,14 @@ impl Boot {
         let mut model = self.model.borrow_mut();
         assert!(
             recovered.generation.0 > model.generation,
-            "a generation is never used twice"
+            "a generation must not be reused"
         );
         model.generation = recovered.generation.0;
         model.metadata.truncate(settled.get());
         model.metadata_durable = settled.get();
         if !model.damage_expected {
             let report = &recovered.report;
-            assert!(report.damage.is_empty(), "a start finds damage: {report:?}");
+            assert!(report.damage.is_empty(), "recovery found corruption: {report:?}");
         }
         model.reports.push(recovered.report);
         let seeds = recovered.seeds.into_iter().enumerate();
@@ -369,7 +368,7 @@ impl Boot {
                     let from = log.log_start();
                     let span = (log.written_end().0 - from).max(1) as u64;
                     let at = from + below(span) as i64;
-                    // The log start may move past it meanwhile.
+                    // The log start offset may advance past `at` during the read.
                     drop(log.read(at, log.written_end().0, 20_000, true).await);
                 }
             }
@@ -394,7 +393,7 @@ pub fn below(n: u64) -> u64 {
     random_u64() % n.max(1)
 }
 
-/// A batch whose bytes are its own: of one to three records, with a producer's sequence.
+/// Builds a batch of one to three records with unique random values and a producer sequence number.
 pub fn batch(value_bytes: u64, producer: i64, sequence: i32, timestamp: i64) -> Bytes {
     let mut builder = BatchBuilder::new().producer(producer, 0, sequence);
     for record in 0..=below(3) {
@@ -441,7 +440,7 @@ pub fn append(model: &Rc<RefCell<Model>>, storage: &Storage, log: &Log, value_by
         let mut model = model.borrow_mut();
         let partition = model.partitions.entry(tp).or_default();
         let next = partition.batches.last().map_or(0, |batch| batch.last + 1);
-        assert_eq!(appended.base_offset, next, "offsets follow each other");
+        assert_eq!(appended.base_offset, next, "offsets must be contiguous");
         partition.sequence = header.last_sequence() + 1;
         partition.batches.push(Known {
             base: appended.base_offset,
@@ -462,11 +461,11 @@ pub fn append(model: &Rc<RefCell<Model>>, storage: &Storage, log: &Log, value_by
         mark(&model, tp, appended.base_offset, |batch| {
             batch.written = true
         });
-        // A write-cached batch is acknowledged as durable only if its sync came by itself.
+        // For most write-cached batches, wait for the `flush.ms` fsync instead of forcing one.
         if sync == Sync::Cached && below(4) > 0 {
             let due = now() + CACHED_MAX;
             while log.durable_end().0 <= appended.last_offset {
-                assert!(now() < due, "flush.ms came due and nothing was synced");
+                assert!(now() < due, "data was not fsynced within flush.ms");
                 sleep(Duration::from_millis(1)).await;
             }
         } else if storage.durable(appended.ticket).await.is_err() {

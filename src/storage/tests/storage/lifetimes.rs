@@ -1,4 +1,4 @@
-//! What comes and goes: topics, old segments, WAL files, checkpoints, disk space.
+//! Lifecycle of topics, segments, WAL files and checkpoints.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -32,7 +32,7 @@ fn directory(partition: i32) -> PathBuf {
 fn a_wal_far_smaller_than_what_goes_through_it_is_recycled() {
     let mut sim = Simulation::new(1);
     solo(&mut sim, &small(), |started| async move {
-        // Many small tails, which are carried, and a large one, which is written.
+        // Many small logs, which are relocated, and a large one, which is flushed.
         for _ in 0..150 {
             for partition in 0..60 {
                 fill(&started, &started.log(partition), 1, 300).await;
@@ -70,7 +70,7 @@ fn appends_wait_for_room_and_go_on_when_the_disk_is_slow() {
         started.storage.durable(ticket).await.unwrap();
         assert!(
             started.storage.room_waits() > 0,
-            "6 MB do not fit a WAL of 1 MiB"
+            "appending 6 MB to a 1 MiB WAL must cause backpressure"
         );
     });
 }
@@ -80,13 +80,13 @@ fn files_are_freed_before_steady_appends_wait_for_one() {
     let mut sim = Simulation::new(4);
     solo(&mut sim, &small(), |started| async move {
         let log = started.log(0);
-        // A disk that takes tens of megabytes a second, and 8 MB a second of appends.
+        // Append 8 MB/s to a disk that sustains tens of MB/s.
         for _ in 0..2000 {
             append(&log, one(4000, 0), Sync::Durable).unwrap();
             sleep(Duration::from_micros(500)).await;
         }
         let waits = counters().total(Counter::WaitsForWalFile);
-        assert_eq!(waits, 0, "the ring of 1 MiB went round eight times");
+        assert_eq!(waits, 0, "appends must not wait while the 1 MiB WAL is recycled eight times");
     });
 }
 
@@ -99,10 +99,10 @@ fn logs_are_written_side_by_side() {
         for partition in 0..6 {
             fill(&started, &started.log(partition), 8, 4000).await;
         }
-        // The first was begun when it was alone. One after the other they would be at the third by now.
+        // The first flush started alone. Sequential flushes would only have reached the third log by now.
         sleep(Duration::from_millis(2500)).await;
         let written = io_stats().class(IoClass::WriteBehind).writes;
-        assert!(written >= 5, "four are written at once: {written}");
+        assert!(written >= 5, "expected four concurrent flushes; writes: {written}");
     });
 }
 
@@ -110,7 +110,7 @@ fn logs_are_written_side_by_side() {
 fn carried_runs_share_commits_when_they_have_to_be_read_from_the_disk() {
     let mut sim = Simulation::new(5);
     let config = StorageConfig {
-        // What is to be carried has left the tail cache long ago.
+        // The extents are evicted from the tail cache long before they are relocated.
         memory_bytes: 16 << 10,
         ..small()
     };
@@ -146,7 +146,7 @@ fn a_dropped_topic_is_gone_and_its_name_is_free_for_another_id() {
         assert!(matches!(refused, Err(StorageError::Dropped)));
         sleep(Duration::from_secs(1)).await;
         assert!(!dir::exists(&directory(0)).await.unwrap());
-        // The same partition of the same id begins anew, as after a drop that was not finished.
+        // A topic with a new ID starts empty.
         let other = TopicPartition::new(OTHER, 0);
         let log = started
             .storage
@@ -172,7 +172,7 @@ fn a_dropped_topic_is_gone_and_its_name_is_free_for_another_id() {
 #[test]
 fn a_partition_is_written_while_the_topics_other_one_takes_its_directory_along() {
     let mut sim = Simulation::new(6);
-    // Long enough for the other partition's first segment to be made meanwhile.
+    // Slow enough for the other partition's first segment to be created during the removal.
     for kind in [IoKind::RemoveDir, IoKind::RemoveDirAll] {
         let removals = Matching::kind(kind);
         sim.faults().slow(removals, 9, Duration::from_millis(20));
@@ -216,7 +216,7 @@ fn a_directory_that_vanishes_while_it_is_made_is_made_again() {
 
 #[test]
 fn verification_takes_a_dropped_log_for_no_loss() {
-    // Enough checkpoints for the other file to be begun, with a group that names all that lives.
+    // Eighty checkpoints are enough to switch to the other file, which starts with a full checkpoint.
     for checkpoints in [1, 80] {
         let mut sim = Simulation::new(5);
         solo(&mut sim, &small(), move |started| async move {
@@ -239,7 +239,7 @@ fn verification_takes_a_dropped_log_for_no_loss() {
     }
 }
 
-/// A process that was killed while it removed the partitions of a deleted topic leaves some of them.
+/// A process that is killed while removing a deleted topic leaves some of its partitions behind.
 #[test]
 fn verification_misses_nothing_of_a_topic_that_is_known_to_be_deleted() {
     let mut sim = Simulation::new(5);
@@ -259,12 +259,12 @@ fn verification_misses_nothing_of_a_topic_that_is_known_to_be_deleted() {
         (report.partitions, report.problems.len())
     };
     assert_eq!(problems(None), (0, 0), "the topic is deleted");
-    assert_eq!(problems(Some(1)), (1, 0), "it has never had a second one");
-    assert_eq!(problems(Some(2)), (2, 1), "a partition that lives is gone");
+    assert_eq!(problems(Some(1)), (1, 0), "the topic has only one partition");
+    assert_eq!(problems(Some(2)), (2, 1), "a missing partition of an existing topic must be reported");
     dir_is_gone_with_its_topic(&mut sim);
 }
 
-/// Not even the topic's directory is there, and still its files are missed.
+/// Checks that missing files are reported even if the topic's whole directory is missing.
 fn dir_is_gone_with_its_topic(sim: &mut Simulation) {
     let topic = directory(0).parent().unwrap().to_path_buf();
     sim.run(async move { dir::remove_dir_all(&topic).await.unwrap() });
@@ -319,7 +319,7 @@ fn retention_by_size_and_time_removes_whole_segments() {
             "{first}"
         );
         sleep(Duration::from_secs(62)).await;
-        assert_eq!(log.log_start(), 300, "all of it has expired");
+        assert_eq!(log.log_start(), 300, "all segments must have expired");
         assert_eq!(log.bytes(), 0);
         fill(&started, &log, 1, 100).await;
         assert_eq!(log.appended_end().0, 301);
@@ -377,7 +377,7 @@ fn a_record_without_a_time_does_not_keep_what_follows() {
         sleep(Duration::from_millis(1_300)).await;
         fill(&started, &log, 1, 100).await;
         sleep(Duration::from_millis(1_000)).await;
-        assert_eq!(log.log_start(), 1, "each segment has an age of its own");
+        assert_eq!(log.log_start(), 1, "segments must expire independently");
         sleep(Duration::from_millis(1_500)).await;
         assert_eq!(log.log_start(), 2);
     });

@@ -1,7 +1,7 @@
-//! Storage under the simulator: one property a file, one harness for all.
+//! Storage tests under the simulator, with one file per property and a shared harness.
 //!
-//! A model outside the simulated machine remembers what was appended and what was acknowledged.
-//! After each start it is compared with what the logs hold.
+//! A model outside the simulated machine records what was appended and acknowledged. After each restart it is compared
+//! with the recovered logs.
 #![allow(
     unreachable_pub,
     clippy::unwrap_used,

@@ -1,4 +1,4 @@
-//! Memory of commits stays within its bound, however slow the disk and however late a sync.
+//! The memory used by WAL batches stays within its limit, even with a slow disk or deferred fsyncs.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::checks::read_all;
 use crate::harness::small;
 use crate::solo::{Started, append, one, solo};
 
-/// Much less memory than WAL.
+/// Returns a configuration with much less memory than WAL space.
 fn little() -> StorageConfig {
     StorageConfig {
         memory_bytes: 64 << 10,
@@ -18,7 +18,7 @@ fn little() -> StorageConfig {
     }
 }
 
-/// Appends for so long, as fast as there is room, and says how many batches.
+/// Appends for `time` as fast as backpressure allows. Returns the number of batches appended.
 async fn append_for(started: &Started, config: LogConfig, sync: Sync, time: Duration) -> usize {
     let log = started.log_with(0, config);
     let until = now() + time;
@@ -91,7 +91,7 @@ fn write_cached_commits_are_no_memory_until_they_are_synced() {
     });
 }
 
-/// Appends a batch, and a commit of its own with it.
+/// Appends a record batch in its own WAL batch and waits until it is durable.
 async fn durably(started: &Started, log: &Log, bytes: usize) {
     started.storage.room().await;
     let appended = append(log, one(bytes, 0), Sync::Durable).unwrap();
@@ -115,7 +115,7 @@ fn small_commits_are_kept_for_what_they_hold_and_not_for_their_blocks() {
                 first_bytes = started.storage.cached_bytes();
             }
         }
-        // Of a block each they would be 8 MiB.
+        // At one block each, these batches would take 8 MiB.
         let all = log
             .try_read(0, 2000, 1 << 20, true)
             .expect("in memory")
@@ -124,7 +124,7 @@ fn small_commits_are_kept_for_what_they_hold_and_not_for_their_blocks() {
         let held = started.storage.cached_bytes();
         assert!(held <= started.storage.cached_bytes_max());
         assert!(held - first_bytes >= all.bytes, "{held} for {}", all.bytes);
-        // What is over the bound goes, oldest first, and is read from the disk.
+        // Above the limit, the oldest batches are evicted and read from disk.
         for _ in 0..4000 {
             durably(&started, &log, 300).await;
         }

@@ -1,5 +1,5 @@
-//! Metadata that a WAL has lost: a checksum brings back one bit, and everything else refuses the
-//! start by file and position, and says what there is to do.
+//! Corrupt metadata in the WAL: a single-bit error is repaired. Anything else fails startup with the file, the position
+//! and a remedy.
 
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
@@ -18,12 +18,12 @@ use crate::harness::DATA;
 use crate::solo::{Started, both, fill, solo};
 
 const BLOCK: u64 = 4096;
-/// Where the header of a commit's first entry is, and in it the entry's number.
+/// Position of the first entry header in a WAL batch. `NUMBER` is the position of its metadata entry number.
 const ENTRY: usize = 96;
 const NUMBER: usize = ENTRY + 24;
-/// Where the body of a commit's only entry is.
+/// Position of the body in a WAL batch with a single entry.
 const BODY: u64 = 2 * 96;
-/// What an entry's first byte says if it holds metadata.
+/// Entry kind code of a metadata entry.
 const METADATA: u8 = 5;
 
 async fn write_entry(started: &Started, entry: u8) {
@@ -33,8 +33,8 @@ async fn write_entry(started: &Started, entry: u8) {
     started.storage.durable(ticket).await.unwrap();
 }
 
-/// Entries of metadata, and records after each, every one in a commit of its own. Nobody gives a
-/// snapshot of the metadata, so that no file goes.
+/// Writes metadata entries, each followed by a record, all in separate WAL batches. No metadata snapshot callback is
+/// set, so no WAL file is freed.
 fn write(sim: &mut Simulation, entries: std::ops::Range<u8>) {
     let process = sim.boot(1, move |_| {
         let entries = entries.clone();
@@ -53,7 +53,7 @@ fn write(sim: &mut Simulation, entries: std::ops::Range<u8>) {
                 write_entry(&started, entry).await;
                 fill(&started, &started.log(0), 1, 100).await;
             }
-            // Covered and witnessed.
+            // Wait for the no-op batch and the end marker.
             sleep(Duration::from_millis(100)).await;
         }
     });
@@ -62,7 +62,7 @@ fn write(sim: &mut Simulation, entries: std::ops::Range<u8>) {
     sim.run_until_idle();
 }
 
-/// Two generations with three entries each.
+/// Writes two generations with three metadata entries each.
 fn two_generations(seed: u64) -> Simulation {
     let mut sim = Simulation::new(seed);
     write(&mut sim, 0..3);
@@ -70,7 +70,7 @@ fn two_generations(seed: u64) -> Simulation {
     sim
 }
 
-/// Where the metadata entries are: number, file and position of the commit.
+/// Returns the number, file and WAL batch position of each metadata entry.
 fn places(sim: &mut Simulation) -> Vec<(u64, PathBuf, u64)> {
     let folder = Path::new(DATA).join("wal");
     let listed = sim.run({
@@ -92,7 +92,7 @@ fn places(sim: &mut Simulation) -> Vec<(u64, PathBuf, u64)> {
     places
 }
 
-/// The entries that a start finds.
+/// Runs recovery and returns the recovered metadata entries.
 fn start(
     sim: &mut Simulation,
     config: &StorageConfig,
@@ -119,7 +119,7 @@ fn refusal(sim: &mut Simulation, config: &StorageConfig) -> Corrupt {
         panic!("{refused}");
     };
     assert_eq!(root, sim.read_file(Path::new("/data/root")).unwrap());
-    assert!(damage.what.contains("put back the file"), "{damage}");
+    assert!(damage.what.contains("restore this file"), "{damage}");
     let verified = sim.run(async { verify(Path::new(DATA), None).await });
     let named = |problem: &Corrupt| problem.file == damage.file;
     assert!(verified.problems.iter().any(named), "{verified:?}");
@@ -169,8 +169,8 @@ fn a_wrong_bit_in_metadata_costs_nothing() {
     }
 }
 
-/// No witness speaks of these commits: what they held nobody knows, but where metadata are missing
-/// between others, that is seen.
+/// Writes WAL batches that no end marker covers, so that lost metadata is detectable only as a gap in the entry
+/// numbers.
 fn unwitnessed() -> (Simulation, StorageConfig) {
     let mut sim = Simulation::new(9);
     let config = StorageConfig {

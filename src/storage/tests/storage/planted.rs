@@ -1,5 +1,4 @@
-//! The checks can fail: each planted bug of storage is caught by the histories of `crashes`, which
-//! know nothing of it, within so many seeds.
+//! Mutation tests: the generic crash histories must catch every storage mutant within a limited number of seeds.
 
 use std::cell::{Cell, RefCell};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -9,7 +8,7 @@ use tailwater_shards::planted::{self, Planted};
 
 use crate::{compaction, corruption, crashes, reads, rot};
 
-/// The bugs that can be planted in storage and lie within reach of its own histories.
+/// The storage mutants that this crate's histories can reach.
 const BUGS: [Planted; 39] = [
     Planted::TruncationNotCheckpointed,
     Planted::OldTimelineReplayed,
@@ -52,7 +51,7 @@ const BUGS: [Planted; 39] = [
     Planted::LastSequenceCleaned,
 ];
 
-/// Those of compaction, which has histories of its own.
+/// Compaction mutants, which use the compaction histories.
 const OF_COMPACTION: [Planted; 5] = [
     Planted::OldSegmentUnlinkedFirst,
     Planted::TombstoneRemovedTooEarly,
@@ -61,33 +60,33 @@ const OF_COMPACTION: [Planted; 5] = [
     Planted::LastSequenceCleaned,
 ];
 
-/// Those of truncation, likewise.
+/// Truncation mutants, which use the truncation histories.
 const OF_TRUNCATION: [Planted; 3] = [
     Planted::TruncationNotCheckpointed,
     Planted::OldTimelineReplayed,
     Planted::ReadCrossesTruncation,
 ];
 
-/// No bug is given more seeds than these.
+/// Maximum number of seeds tried per mutant.
 const SEEDS_MAX: u64 = 3000;
 
 thread_local! {
     static SEARCHING: Cell<bool> = const { Cell::new(false) };
-    /// What the first panic of the history at hand said.
+    /// Message of the first panic in the current history.
     static SAID: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-/// What a history said when it failed. Rot has histories of its own, by turns with the others.
+/// Runs one history and returns its panic message if it fails. Corruption histories alternate with crash histories.
 fn failure(bug: Planted, seed: u64) -> Option<String> {
     SAID.set(None);
     let run = || match seed % 4 {
-        // For a commit to come back, the power must fail twice in the right moments.
+        // Use a targeted test, because a random history needs two precisely timed power losses to revive a torn batch.
         _ if bug == Planted::StaleCommitPastSeal => corruption::a_torn_commit_comes_back(seed),
-        // A witness tells of most of what is cut off: what is left to see is who suffers with it.
+        // The end marker detects most of the loss, so check that unaffected partitions keep their records.
         _ if bug == Planted::RotTakenForTornTail => {
             corruption::a_rotten_record_hides_nothing_behind_it(seed);
         }
-        // Rot seldom meets an index that is read again.
+        // Use a targeted test, because random corruption rarely hits an index that is read again.
         _ if bug == Planted::DamagedIndexTrusted => reads::a_bit_of_an_index_rots(seed),
         _ if OF_COMPACTION.contains(&bug) => compaction::history(seed),
         _ if OF_TRUNCATION.contains(&bug) => crate::truncation::history(seed),
@@ -99,7 +98,7 @@ fn failure(bug: Planted, seed: u64) -> Option<String> {
     Some(SAID.take().unwrap_or_default())
 }
 
-/// Keeps what the first panic of a search says, in place of printing it.
+/// Installs a panic hook that records the first panic message of a search instead of printing it.
 fn keep_what_panics_say() {
     let before = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
@@ -108,12 +107,12 @@ fn keep_what_panics_say() {
         }
         let said = info
             .payload_as_str()
-            .unwrap_or("a panic without a sentence");
+            .unwrap_or("panic without a message");
         SAID.with_borrow_mut(|kept| kept.get_or_insert_with(|| said.to_owned()).truncate(4000));
     }));
 }
 
-/// How many seeds it took, and what was said.
+/// Returns the number of seeds needed to catch the mutant, and the panic message.
 fn caught(bug: Planted, first: u64) -> Option<(u64, String)> {
     SEARCHING.set(true);
     planted::set(Some(bug));
@@ -128,7 +127,7 @@ fn first_line(text: &str) -> String {
     said.chars().take(110).collect()
 }
 
-/// `PLANTED_FROM=SEED` searches from that seed on for all, `PLANTED=NAME` for one bug alone.
+/// `PLANTED_FROM=SEED` sets the first seed, and `PLANTED=NAME` selects a single mutant.
 #[test]
 fn each_planted_bug_is_caught() {
     keep_what_panics_say();
@@ -136,7 +135,7 @@ fn each_planted_bug_is_caught() {
     let only = std::env::var("PLANTED").ok();
     let wanted = |bug: &Planted| only.as_ref().is_none_or(|name| *name == bug.name());
     let left: Vec<Planted> = BUGS.into_iter().rev().filter(wanted).collect();
-    assert!(!left.is_empty(), "no such bug");
+    assert!(!left.is_empty(), "PLANTED does not name a storage mutant");
     let (left, rows) = (Mutex::new(left), Mutex::new(Vec::new()));
     std::thread::scope(|scope| {
         for _ in 0..2 {

@@ -1,4 +1,4 @@
-//! What a read gives: whole batches within its bounds, from memory, WAL or segment alike.
+//! Reads return whole batches within their limits, whether from memory, the WAL or a segment.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::checks::read_all;
 use crate::harness::{DATA, small};
 use crate::solo::{Started, TOPIC, append, fill, one, solo};
 
-/// Small caches: most of a log is read from the disk.
+/// Returns a configuration with small caches, so that most reads go to disk.
 fn tiny_memory() -> StorageConfig {
     StorageConfig {
         memory_bytes: 64 << 10,
@@ -38,7 +38,7 @@ async fn check_bounds(log: &Log) {
         assert_eq!(
             header.total_bytes(),
             bytes.len(),
-            "one batch, though it is over the limit"
+            "the first batch must be returned even above the size limit"
         );
         assert!(header.base_offset <= from && from < header.next_offset());
         assert_eq!(log.read(from, end, 1, false).await.unwrap().bytes, 0);
@@ -48,7 +48,7 @@ async fn check_bounds(log: &Log) {
             .unwrap();
         let some = some.slices.concat();
         let last = batches(&some).last().unwrap().unwrap().header;
-        assert!(last.next_offset() <= from + 5, "nothing beyond the bound");
+        assert!(last.next_offset() <= from + 5, "read must not pass the end offset");
         let bounded = log.read(from, end, 10_000, false).await.unwrap();
         assert!(bounded.bytes <= 10_000);
     }
@@ -69,7 +69,7 @@ fn reads_keep_their_bounds_wherever_the_bytes_are() {
         assert_eq!(read_all(&log).await.len(), 700);
         started.storage.shutdown().await;
     });
-    // And when nothing is in memory, from segments and from the WAL.
+    // After a restart nothing is in memory, so reads come from segments and the WAL.
     solo(&mut sim, &tiny_memory(), |started| async move {
         let log = started.log_with(0, rolling());
         check_bounds(&log).await;
@@ -90,7 +90,7 @@ fn the_tail_is_read_from_memory_without_any_copy() {
         assert_eq!(io_stats().total().reads, before);
         assert_eq!(read.slices.len(), again.slices.len());
         for (a, b) in read.slices.iter().zip(&again.slices) {
-            assert_eq!(a.as_ptr(), b.as_ptr(), "the same memory");
+            assert_eq!(a.as_ptr(), b.as_ptr(), "reads must share the cached memory");
         }
     });
 }
@@ -108,7 +108,7 @@ fn consecutive_batches_of_a_commit_are_one_slice() {
         }
         started.storage.durable(last.unwrap().ticket).await.unwrap();
         let read = a.try_read(0, 10, 1 << 20, true).unwrap().unwrap();
-        assert_eq!(read.slices.len(), 1, "ten batches, one commit, one slice");
+        assert_eq!(read.slices.len(), 1, "record batches of one WAL batch must form one slice");
     });
 }
 
@@ -171,7 +171,7 @@ fn a_reader_of_old_records_has_each_piece_read_once() {
             (next, came) = (read.next, came + read.bytes as u64);
         }
         let read = io_stats().class(IoClass::ColdRead).bytes_read - before;
-        assert!(read > 3 << 20, "from the disk");
+        assert!(read > 3 << 20, "data must be read from disk");
         assert!(read < came + (1 << 20), "{read} bytes read for {came}");
     });
 }
@@ -189,7 +189,7 @@ fn a_damaged_index_is_rebuilt_and_nothing_is_lost() {
     a_bit_of_an_index_rots(5);
 }
 
-/// One bit of the entry that a seed draws: reads find all the same what they look for.
+/// Flips one seed-selected bit in an index file and checks that reads are unaffected.
 pub fn a_bit_of_an_index_rots(seed: u64) {
     let mut sim = Simulation::new(seed);
     solo(&mut sim, &tiny_memory(), |started| async move {
@@ -266,7 +266,7 @@ fn a_damaged_segment_is_never_served_and_takes_its_log_out_of_service() {
                         }
                         assert!(
                             tailwater_record::crc_is_valid(&bytes),
-                            "never served damaged"
+                            "corrupt data was served"
                         );
                     }
                     Err(error) => break error,
@@ -280,13 +280,13 @@ fn a_damaged_segment_is_never_served_and_takes_its_log_out_of_service() {
                 log.health().unwrap_err();
                 assert!(append(&log, one(10, 0), Sync::Durable).is_err());
             }
-            assert_eq!(read_all(&started.log(1)).await.len(), 4, "the others go on");
+            assert_eq!(read_all(&started.log(1)).await.len(), 4, "other partitions must stay readable");
             assert!(io_stats().class(IoClass::ColdRead).reads > 0);
         });
     }
 }
 
-/// As Kafka answers it: a reader has to learn that what it asked for is deleted.
+/// As in Kafka, a consumer must learn that the requested offset was deleted.
 #[test]
 fn a_read_whose_records_are_deleted_meanwhile_is_out_of_range_and_not_empty() {
     let mut sim = Simulation::new(8);
@@ -294,7 +294,7 @@ fn a_read_whose_records_are_deleted_meanwhile_is_out_of_range_and_not_empty() {
     solo(&mut sim, &tiny_memory(), |started| async move {
         let log = started.log(0);
         fill(&started, &log, 4, 1000).await;
-        // More than memory has room for: the four are in the WAL only.
+        // Evict the four batches from memory, so that they are only in the WAL.
         fill(&started, &started.log(1), 100, 1500).await;
         sleep(Duration::from_secs(1)).await;
         assert!(log.try_read(0, 4, 1 << 20, true).is_none());

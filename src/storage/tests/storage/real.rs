@@ -1,7 +1,7 @@
-//! The same on a real disk: what the simulator plays, a kernel does.
+//! Restart tests against a real kernel and disk instead of the simulator.
 #![allow(
     clippy::disallowed_methods,
-    reason = "sets a directory up outside any shard"
+    reason = "sets up a directory outside any shard"
 )]
 
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ const ROUNDS: i64 = 200;
 
 type Seeds = Arc<Mutex<Vec<Option<ShardSeed>>>>;
 
-/// Starts on two shards, checks what is there, appends a round to every partition, stops.
+/// Starts one of two shards, checks its recovered logs, appends to each of its partitions, and exits.
 async fn start(shard: ShardId, config: StorageConfig, seeds: Seeds, before: i64, clean: bool) {
     if shard.0 == 0 {
         let topics = BTreeMap::from([(

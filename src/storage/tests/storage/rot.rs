@@ -1,5 +1,4 @@
-//! One bit of what is durable rots while the machine is off: it is named and contained, and
-//! nothing wrong is served.
+//! Bit rot in durable data while the machine is off is reported and contained, and no corrupt data is served.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -9,7 +8,7 @@ use tailwater_shards::dir;
 
 use crate::harness::{DATA, World};
 
-/// The files whose bits may rot here: a checkpoint or the root file refuses the start instead.
+/// Returns the files to corrupt. Checkpoints and the `root` file are excluded, because their corruption fails startup.
 fn files(world: &mut World) -> Vec<PathBuf> {
     world.sim.run(async {
         let mut pending = vec![PathBuf::from(DATA)];
@@ -32,7 +31,7 @@ fn files(world: &mut World) -> Vec<PathBuf> {
     })
 }
 
-/// Flips one bit of a file's data, zeros left out: most of a WAL file is empty.
+/// Flips one bit in a non-zero byte of the file. Zero bytes are skipped because most of a WAL file is empty.
 fn flip(world: &mut World, path: &Path, chance: u64) -> bool {
     let bytes = world.sim.read_file(path).unwrap();
     let used: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
@@ -48,10 +47,10 @@ fn flip(world: &mut World, path: &Path, chance: u64) -> bool {
     true
 }
 
-/// A file and where each of its commits begins and ends.
+/// A WAL file and the byte range of each of its batches.
 type Commits = (PathBuf, Vec<Range<u64>>);
 
-/// The commits of the newest WAL file in use.
+/// Returns the batches of the newest WAL file in use.
 fn last_commits(world: &mut World) -> Option<Commits> {
     let files = files(world);
     let wal = files
@@ -81,7 +80,7 @@ fn last_commits(world: &mut World) -> Option<Commits> {
     best.map(|(_, commits)| commits)
 }
 
-/// Makes the last commits unreadable, with what covered them.
+/// Makes the last WAL batches unreadable, including the no-op batch.
 fn lose_end(world: &mut World, chance: u64) -> bool {
     let Some((path, commits)) = last_commits(world) else {
         return false;
@@ -95,7 +94,7 @@ fn lose_end(world: &mut World, chance: u64) -> bool {
     true
 }
 
-/// A load, an idle time in which the last commit is covered, an end, one flipped bit, a start.
+/// Runs a workload, idles until the no-op batch is written, crashes, flips one bit and restarts.
 pub fn history(seed: u64) {
     damaged(seed, |world, chance| {
         let mut files = files(world);
@@ -111,7 +110,7 @@ pub fn history(seed: u64) {
     });
 }
 
-/// The same with the end of a WAL gone, and whatever lay behind the last acknowledged commits.
+/// Runs like [`history`], but destroys the end of a WAL, including everything after the last acknowledged batches.
 pub fn end_is_lost(seed: u64) {
     damaged(seed, lose_end);
 }

@@ -1,4 +1,4 @@
-//! One shard, one process, one test body: for what needs no random workload.
+//! Single-shard harness for tests that need no random workload.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ use tailwater_storage::{
 };
 use uuid::Uuid;
 
-/// The topic of these tests, with as many partitions as anybody wants.
+/// The test topic, which has an unlimited number of partitions.
 pub const TOPIC: Uuid = Uuid::from_u128(0x1234_5678_9abc_4def_8123_4567_89ab_cdef);
 pub const OTHER: Uuid = Uuid::from_u128(0x2234_5678_9abc_4def_8123_4567_89ab_cdef);
 
@@ -32,7 +32,7 @@ pub fn both() -> BTreeMap<Uuid, TopicEra> {
     BTreeMap::from([(TOPIC, era), (OTHER, era)])
 }
 
-/// What a test body starts with.
+/// The started storage that a test body receives.
 #[derive(Clone)]
 pub struct Started {
     pub storage: Storage,
@@ -57,10 +57,10 @@ impl Started {
     }
 }
 
-/// What a process runs once its storage has started.
+/// The test body, run once storage has started.
 type Body = Box<dyn FnOnce(Started) -> LocalBoxFuture<'static, ()>>;
 
-/// Boots a process that recovers with these topics and runs `body`.
+/// Starts a process that recovers with these topics and runs `body`.
 pub fn boot<T, F, Fut>(
     sim: &mut Simulation,
     config: &StorageConfig,
@@ -84,7 +84,7 @@ where
     (boot_boxed(sim, config.clone(), topics, body), output)
 }
 
-/// Apart from `boot`, so that a start is compiled once and not for each test.
+/// Non-generic part of `boot`, so that startup is compiled once instead of for every test.
 fn boot_boxed(
     sim: &mut Simulation,
     config: StorageConfig,
@@ -122,8 +122,8 @@ async fn start(config: StorageConfig, topics: BTreeMap<Uuid, TopicEra>) -> Start
     }
 }
 
-/// Boots, runs `body` to its end, and gives its output. The process ends without a clean stop,
-/// unless the body makes one.
+/// Starts a process, runs `body` to completion and returns its output. The process exits without a clean shutdown
+/// unless `body` performs one.
 pub fn solo<T, F, Fut>(sim: &mut Simulation, config: &StorageConfig, body: F) -> T
 where
     T: 'static,
@@ -137,7 +137,7 @@ where
     value.unwrap()
 }
 
-/// Only recovery, for its error.
+/// Runs recovery, which must fail, and returns its error.
 pub fn refused(sim: &mut Simulation, config: &StorageConfig, node_id: i32) -> StorageError {
     let output = Rc::new(RefCell::new(None));
     let slot = Rc::clone(&output);
@@ -146,7 +146,7 @@ pub fn refused(sim: &mut Simulation, config: &StorageConfig, node_id: i32) -> St
         let (slot, config) = (Rc::clone(&slot), config.clone());
         async move {
             let recovered = recover(&config, node_id, 1, |_| Ok(both())).await;
-            *slot.borrow_mut() = Some(recovered.err().expect("refused"));
+            *slot.borrow_mut() = Some(recovered.err().expect("recovery must fail"));
         }
     });
     sim.run_until_ended(process);
@@ -154,7 +154,7 @@ pub fn refused(sim: &mut Simulation, config: &StorageConfig, node_id: i32) -> St
     error.unwrap()
 }
 
-/// The files of the WAL and the checkpoints, with what is in them.
+/// Returns the paths and contents of all WAL and checkpoint files.
 pub fn logged(sim: &mut Simulation) -> Vec<(PathBuf, Vec<u8>)> {
     let paths = sim.run(async {
         let mut paths = Vec::new();
@@ -168,14 +168,14 @@ pub fn logged(sim: &mut Simulation) -> Vec<(PathBuf, Vec<u8>)> {
     paths.into_iter().map(read).collect()
 }
 
-/// Puts these bytes back into a file, as if nothing had been written since.
+/// Restores a file's earlier contents, as if nothing had been written since.
 pub fn restore(sim: &mut Simulation, path: &Path, bytes: &[u8]) {
     for (block, at) in bytes.chunks(4096).zip((0..).step_by(4096)) {
         sim.faults().restore(path, at, block).unwrap();
     }
 }
 
-/// A batch of one record of so many bytes, at this time.
+/// Builds a batch with one record of `bytes` bytes and the given timestamp.
 pub fn one(bytes: usize, timestamp: i64) -> Bytes {
     let word = tailwater_shards::random_u64().to_le_bytes();
     let value: Vec<u8> = word.iter().copied().cycle().take(bytes).collect();
@@ -194,8 +194,7 @@ pub fn append(log: &Log, batch: Bytes, sync: Sync) -> Result<Appended, StorageEr
     log.append(batch, &header, sync, tailwater_shards::wall_clock_ms())
 }
 
-/// Appends so many batches of so many bytes each, durably, with room awaited.
-/// Until the first WAL file is filled, and another is ready.
+/// Waits until the first WAL file is zero-filled and the next one is ready.
 pub async fn until_files_are_ready() {
     tailwater_shards::sleep(std::time::Duration::from_millis(50)).await;
 }

@@ -1,4 +1,4 @@
-//! The staging ring: what is in it outlives the process, and no answer for it waits for the disk.
+//! Data in the staging ring survives a process crash and is acknowledged without waiting for the disk.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -14,7 +14,7 @@ use crate::checks::read_all;
 use crate::harness::small;
 use crate::solo::{append, boot, both, fill, logged, one, restore, solo};
 
-/// As many commits as may be on their way and wait to be.
+/// The number of WAL batches that can be in flight or held without delay.
 const RECORDS: i64 = 4;
 
 fn staged() -> StorageConfig {
@@ -28,7 +28,7 @@ fn staged() -> StorageConfig {
     }
 }
 
-/// With the ring in the data directory.
+/// Returns a configuration with the staging ring in the data directory.
 fn staged_on_disk() -> StorageConfig {
     StorageConfig {
         staging_dir: Some(PathBuf::from(STAGING_DIR_NAME)),
@@ -36,7 +36,7 @@ fn staged_on_disk() -> StorageConfig {
     }
 }
 
-/// A machine on which a process has been answered for records in no time, and ended at once.
+/// Returns a machine whose process acknowledged records without any disk write completing, and then exited immediately.
 fn answered_and_ended(seed: u64, config: &StorageConfig) -> Simulation {
     let mut sim = Simulation::new(seed);
     solo(&mut sim, config, |started| async move {
@@ -50,7 +50,7 @@ fn answered_and_ended(seed: u64, config: &StorageConfig) -> Simulation {
             let ticket = append(&log, one(700, 0), sync).unwrap().ticket;
             started.storage.written(ticket).await.unwrap();
         }
-        assert_eq!(begun, now(), "nothing has come back from the disk");
+        assert_eq!(begun, now(), "acknowledgement must not wait for the disk");
         assert_eq!(log.written_end().0, RECORDS);
         assert_eq!(log.durable_end().0, 0);
         assert_eq!(read_all(&log).await.len() as i64, RECORDS);
@@ -61,7 +61,7 @@ fn answered_and_ended(seed: u64, config: &StorageConfig) -> Simulation {
 #[test]
 fn what_was_answered_without_a_write_outlives_a_kill_and_other_flags() {
     let mut sim = answered_and_ended(1, &staged());
-    // The starts that follow are killed before they have served anything.
+    // Kill the following startups before they serve anything.
     for nth in [1, 4, 9, 16] {
         sim.cut_at_io(nth, CutMoment::Submitted, CutKind::Kill);
         let (process, _) = boot(&mut sim, &staged(), both(), |_| {
@@ -98,7 +98,7 @@ fn a_power_cut_leaves_any_of_it_on_a_disk_and_that_is_no_damage() {
         })
     };
     let read: BTreeSet<i64> = (0..40).map(read).collect();
-    assert!(read.len() > 2, "none, all, and some: {read:?}");
+    assert!(read.len() > 2, "expected none, some and all records to survive across seeds: {read:?}");
 }
 
 #[test]
@@ -151,7 +151,7 @@ fn what_finds_no_room_there_waits_for_its_write() {
         let begun = now();
         let large = append(&log, one(20_000, 0), Sync::Cached).unwrap();
         started.storage.written(large.ticket).await.unwrap();
-        assert!(now() > begun, "it is larger than the ring");
+        assert!(now() > begun, "a batch larger than the ring must wait for its write");
         for _ in 0..100 {
             let small = append(&log, one(3000, 0), Sync::Cached).unwrap();
             started.storage.written(small.ticket).await.unwrap();
@@ -165,7 +165,7 @@ fn what_finds_no_room_there_waits_for_its_write() {
     assert_eq!(after, read);
 }
 
-/// A copy of the log from before the ring's commits, put back after a kill.
+/// A backup of the WAL that predates the staged batches is restored after a kill.
 #[test]
 fn a_log_that_is_older_than_its_ring_gets_none_of_it_and_is_not_damaged() {
     let mut sim = Simulation::new(3);

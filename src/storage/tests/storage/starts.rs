@@ -1,4 +1,4 @@
-//! What refuses a start says so in one sentence, and alters nothing.
+//! A failed startup reports a one-line error and modifies nothing.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use crate::checks::read_all;
 use crate::harness::{DATA, small};
 use crate::solo::{boot, both, fill, refused, solo};
 
-/// Every name under the data directory with its bytes.
+/// Returns the path and contents of every file.
 fn snapshot(sim: &mut Simulation) -> Vec<(PathBuf, Vec<u8>)> {
     let names = sim.run(async {
         let mut pending = vec![PathBuf::from("/")];
@@ -49,7 +49,7 @@ fn refused_unaltered(sim: &mut Simulation, config: &StorageConfig, node_id: i32)
     let error = refused(sim, config, node_id);
     assert!(
         snapshot(sim) == before,
-        "a refused start alters nothing: {error}"
+        "a failed startup must not modify any file: {error}"
     );
     let sentence = error.to_string();
     assert!(!sentence.contains('\n'));
@@ -60,7 +60,7 @@ fn refused_unaltered(sim: &mut Simulation, config: &StorageConfig, node_id: i32)
 fn another_node_is_refused() {
     let mut sim = prepared(1, &small());
     let sentence = refused_unaltered(&mut sim, &small(), 2);
-    assert_eq!(sentence, "/data/root: it belongs to node 1, not 2");
+    assert_eq!(sentence, "/data/root: the data directory belongs to node 1, not 2; check --node-id");
 }
 
 #[test]
@@ -71,13 +71,13 @@ fn a_damaged_or_missing_root_file_is_refused() {
         .unwrap();
     let sentence = refused_unaltered(&mut sim, &small(), 1);
     assert!(
-        sentence.starts_with("/data/root is damaged at byte 0"),
+        sentence.starts_with("/data/root is corrupt at byte 0"),
         "{sentence}"
     );
     sim.run(async { dir::remove_file(Path::new("/data/root")).await.unwrap() });
     let sentence = refused_unaltered(&mut sim, &small(), 1);
     assert!(
-        sentence.contains("it has no root file, but it is not empty"),
+        sentence.contains("it has no root file and is not empty"),
         "{sentence}"
     );
 }
@@ -96,7 +96,7 @@ fn an_emptied_wal_directory_is_refused_from_the_first_start_on() {
         }
     });
     let sentence = refused_unaltered(&mut sim, &small(), 1);
-    assert!(sentence.contains("it holds no WAL"), "{sentence}");
+    assert!(sentence.contains("found no WAL files"), "{sentence}");
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn a_damaged_checkpoint_is_refused() {
     sim.faults()
         .corrupt(Path::new("/data/checkpoint/0000000001-00000.a"), 4200, 1)
         .unwrap();
-    // Its only group: as if the shutdown had not come so far, and the WAL has it all.
+    // This is the only checkpoint. Recovery treats it as torn by an interrupted shutdown, and the WAL has all the data.
     solo(&mut sim, &small(), |started| async move {
         assert_eq!(read_all(&started.log(0)).await.len(), 5);
     });
@@ -158,7 +158,7 @@ fn a_wal_directory_of_its_own_has_to_be_the_right_one() {
     let mut sim = prepared(6, &own("/fast"));
     let sentence = refused_unaltered(&mut sim, &small(), 1);
     assert!(
-        sentence.contains("is in a directory of its own"),
+        sentence.contains("uses a separate WAL directory"),
         "{sentence}"
     );
     let sentence = refused_unaltered(&mut sim, &own("/slow"), 1);
@@ -172,7 +172,7 @@ fn a_wal_directory_of_its_own_has_to_be_the_right_one() {
         sentence.contains("not the WAL directory of this data directory"),
         "{sentence}"
     );
-    // Another data directory may not take it either.
+    // Another data directory must not use this WAL directory either.
     let other = StorageConfig {
         data_dir: "/other".into(),
         ..own("/fast")
@@ -197,7 +197,7 @@ fn a_wal_inside_is_not_taken_for_one_outside() {
         ..small()
     };
     let sentence = refused_unaltered(&mut sim, &own, 1);
-    assert!(sentence.contains("is inside it"), "{sentence}");
+    assert!(sentence.contains("is stored inside the data directory"), "{sentence}");
 }
 
 #[test]
@@ -222,7 +222,7 @@ fn a_clean_stop_takes_less_than_a_second_and_leaves_exact_segments() {
         }
         started.report.replayed_bytes
     });
-    // Where there was time for it, the tails are in segments and nothing is replayed.
+    // Data that shutdown had time to flush is in segments and is not replayed.
     assert!(replayed < 200 * 3 * 600);
 }
 
@@ -259,7 +259,7 @@ fn an_unknown_feature_is_refused_by_its_bit() {
     let sentence = refused_unaltered(&mut sim, &small(), 1);
     assert_eq!(
         sentence,
-        "/data/root needs the unknown feature bit 5 (file format 1)"
+        "/data/root requires unsupported feature bit 5 (file format 1); use a newer version of Tailwater"
     );
 }
 

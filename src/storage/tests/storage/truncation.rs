@@ -1,5 +1,6 @@
-//! A log that copies and goes back: a truncated record never returns, one below the truncation never goes, no
-//! read shows two histories, and a truncation that is repeated or torn ends the same.
+//! Follower appends and truncation. Truncated records never reappear, records below the truncation point are never
+//! lost, no read mixes data from before and after a truncation, and a repeated or interrupted truncation has the same
+//! result.
 
 use std::cell::RefCell;
 use std::path::Path;
@@ -18,10 +19,10 @@ use tailwater_storage::{
 use crate::harness::{DATA, small};
 use crate::solo::{Started, boot, both, logged, solo, tp};
 
-/// How many logs a history has. The last is compacted, and loses nothing by it: no record has a key.
+/// Number of logs in a history. The last is compacted, but loses nothing because no record has a key.
 const LOGS: i32 = 3;
 
-/// What a log holds.
+/// The contents of a log.
 #[derive(Clone, Default, PartialEq)]
 struct Content {
     start: i64,
@@ -55,12 +56,12 @@ impl Content {
     }
 }
 
-/// What a start may find of a log.
+/// The states in which recovery may find a log.
 #[derive(Default)]
 struct Model {
     appended: Content,
     durable: i64,
-    /// What a truncation that has not returned leaves.
+    /// The expected result of a truncation that is in progress.
     torn: Option<Content>,
     epoch: i32,
 }
@@ -124,7 +125,7 @@ async fn content(log: &Log) -> Result<Content, ReadError> {
     })
 }
 
-/// Holds what a start has found against the model, which goes on from there.
+/// Checks the recovered log against the model, and resets the model to it.
 async fn check_start(log: &Log, model: &RefCell<Model>) {
     let found = content(log).await.unwrap();
     let mut model = model.borrow_mut();
@@ -147,7 +148,7 @@ async fn check_start(log: &Log, model: &RefCell<Model>) {
     model.appended = found;
 }
 
-/// Reads beside everything: what it gets is of the history in which it began.
+/// Reads concurrently with the workload, and checks that each result comes from a single timeline.
 async fn keep_reading(log: Log, models: Models, index: usize) {
     loop {
         sleep(Duration::from_micros(below(8_000) as u64)).await;
@@ -158,7 +159,7 @@ async fn keep_reading(log: Log, models: Models, index: usize) {
         match content(&log).await {
             Ok(found) => assert!(
                 found == old.below(found.end) || Some(found) == new,
-                "a read shows two histories"
+                "a read mixed data from before and after a truncation"
             ),
             Err(error) => assert_eq!(error, ReadError::Truncated),
         }
@@ -182,7 +183,7 @@ async fn go_back(log: &Log, model: &RefCell<Model>) {
     assert_eq!(end.unwrap(), new.end);
     let timeline = log.timeline();
     assert_eq!(log.truncate_to(offset, drop).await.unwrap(), new.end);
-    assert_eq!(log.timeline(), timeline, "repeated, it changes nothing");
+    assert_eq!(log.timeline(), timeline, "a repeated truncation must change nothing");
     let mut model = model.borrow_mut();
     if new != old {
         model.durable = new.end;
@@ -207,7 +208,7 @@ async fn work(started: &Started, models: &Models, partition: i32, steps: u32) {
             let mut model = model.borrow_mut();
             model.epoch += i32::from(below(10) == 0);
             let gap = if below(6) == 0 { below(5) } else { 0 };
-            // The first log has so little that it is carried.
+            // The first log is small enough to be relocated instead of flushed.
             let bytes = 8 + below(if partition == 0 { 50 } else { 2_500 }) as usize;
             let (header, bytes) = batch(model.appended.end + gap, model.epoch, 1 + below(4), bytes);
             model.appended.end = header.next_offset();
@@ -250,7 +251,7 @@ const CUTS: [(CutMoment, CutKind); 4] = [
     (CutMoment::Completed, CutKind::PowerCut),
 ];
 
-/// Starts again and again, each time cut at another operation.
+/// Restarts repeatedly, each time with a crash at a random I/O operation.
 pub fn history(seed: u64) {
     let (mut sim, models) = (Simulation::new(seed), Models::default());
     for _ in 0..6 {
@@ -262,14 +263,15 @@ pub fn history(seed: u64) {
     check_at_last(&mut sim, &models);
 }
 
-/// More with `TRUNCATION_SEEDS=N`.
+/// Set `TRUNCATION_SEEDS=N` to run more seeds.
 #[test]
 fn after_any_crashes_a_log_is_the_old_one_or_the_new_one() {
     let seeds = std::env::var("TRUNCATION_SEEDS").map_or(100, |seeds| seeds.parse().unwrap());
     (0..seeds).for_each(history);
 }
 
-/// A kill before the name of a checkpoint's file is durable, a start that believes the file, a power cut.
+/// The process is killed before a checkpoint file's directory entry is durable, recovery uses the file, and then power
+/// fails.
 #[test]
 fn a_checkpoint_that_a_start_has_believed_outlives_a_power_cut() {
     history(405);
@@ -287,11 +289,11 @@ fn truncations_bear_a_kill_and_a_power_cut_at_every_operation() {
             !matches!(ending, Ending::Returned)
         };
         let operations = (1..).take_while(is_cut).count();
-        assert!(operations > 150, "{operations} are too few for truncations");
+        assert!(operations > 150, "{operations} I/O operations are too few to include truncations");
     }
 }
 
-/// Appends a batch of one record at each offset.
+/// Appends a one-record batch at each offset.
 async fn copy(started: &Started, log: &Log, offsets: std::ops::Range<i64>, epoch: i32) {
     for offset in offsets {
         let (header, bytes) = batch(offset, epoch, 1, 3_000);

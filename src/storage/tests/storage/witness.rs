@@ -1,5 +1,5 @@
-//! What is lost at the very end of a WAL, where nothing behind it can tell, is named all the same:
-//! file, position and partition.
+//! The end marker lets recovery report the file, position and partition of data lost at the very end of a WAL, where no
+//! later batch reveals the loss.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ use crate::corruption::{roomy, wal, write_three};
 use crate::harness::DATA;
 use crate::solo::{boot, fill, refused, solo, tp, until_files_are_ready};
 
-/// Where the header of a commit's first entry is, and what it begins with for a run that was carried.
+/// Position of the first entry header in a WAL batch. `CARRY` is the entry kind code of a relocated extent.
 const ENTRY: usize = 96;
 const CARRY: u8 = 2;
 
@@ -27,7 +27,7 @@ fn unreadable(sim: &Simulation, seq: u64, blocks: std::ops::Range<u64>) {
 
 #[test]
 fn the_last_commits_and_what_covered_them_are_missed_by_partition() {
-    // Nine commits of one block, by turns for three partitions, and the cover.
+    // The WAL has nine one-block batches, cycling through three partitions, and a no-op batch.
     for first in 1..10 {
         let mut sim = Simulation::new(first);
         write_three(&mut sim);
@@ -56,7 +56,7 @@ fn the_last_commits_and_what_covered_them_are_missed_by_partition() {
 fn the_only_commit_of_the_last_file_is_missed_with_its_header() {
     let mut sim = Simulation::new(2);
     solo(&mut sim, &roomy(), |started| async move {
-        // Seventeen fill the first file.
+        // Seventeen batches fill the first file.
         for _ in 0..18 {
             fill(&started, &started.log(0), 1, 60_000).await;
         }
@@ -89,7 +89,7 @@ fn the_last_metadata_are_missed_and_the_start_is_refused() {
     sim.run_until_idle();
     unreadable(&sim, 1, 3..5);
     let StorageError::Corrupt(damage) = refused(&mut sim, &roomy(), 1) else {
-        panic!("refused for another reason");
+        panic!("startup failed with an unexpected error");
     };
     assert_eq!((damage.file, damage.position), (wal(1, 1), 4096 * 3));
     assert!(
@@ -110,7 +110,7 @@ fn the_last_log_start_is_known_from_the_witness() {
         sleep(Duration::from_secs(1)).await;
     });
     sim.run_until_idle();
-    // One commit of three batches, one of the log start, the cover.
+    // The WAL has one batch with the three appends, one with the log start change, and a no-op batch.
     unreadable(&sim, 1, 2..4);
     solo(&mut sim, &roomy(), |started| async move {
         assert!(started.report.out_of_service.is_empty());
@@ -161,7 +161,7 @@ fn a_rotten_header_of_a_files_first_commit_costs_nothing() {
 
 #[test]
 fn a_commit_that_became_zeros_is_no_empty_one() {
-    // In the middle, the last of its partition, and the last of all.
+    // Zero a batch in the middle, a partition's last batch, and the WAL's last batch.
     for (block, partition, records) in [(5, 1, "1..2"), (8, 1, "2..3"), (9, 2, "2..3")] {
         let mut sim = Simulation::new(7);
         write_three(&mut sim);
@@ -188,7 +188,7 @@ fn a_busy_wal_is_witnessed_from_time_to_time() {
     let mut sim = Simulation::new(8);
     solo(&mut sim, &roomy(), |started| async move {
         fill(&started, &started.log(1), 1, 100).await;
-        // Never idle for long enough to be covered.
+        // Never idle long enough for a no-op batch.
         for _ in 0..200 {
             fill(&started, &started.log(0), 1, 100).await;
             sleep(Duration::from_millis(10)).await;
@@ -206,7 +206,7 @@ fn a_busy_wal_is_witnessed_from_time_to_time() {
 
 #[test]
 fn records_missing_between_others_are_named_by_the_commit_that_is_lost() {
-    // Nothing beside the WAL says whose records the two held.
+    // No end marker identifies the partitions in the two lost batches.
     let config = StorageConfig {
         witness_interval_ms: 60_000,
         ..roomy()
@@ -228,7 +228,7 @@ fn records_missing_between_others_are_named_by_the_commit_that_is_lost() {
         assert_eq!(report.out_of_service, [tp(0), tp(1)], "{report:?}");
         assert!(
             report.unknown_losses,
-            "others may have lost their last ones"
+            "other partitions may have lost their last records"
         );
         for (partition, records, block) in [(0, "1..2", 3), (1, "2..3", 6)] {
             let records = format!("records {records} of {}", tp(partition));
@@ -241,8 +241,7 @@ fn records_missing_between_others_are_named_by_the_commit_that_is_lost() {
 
 #[test]
 fn a_files_first_commit_that_is_gone_is_named_by_what_follows_it() {
-    // Nothing beside the WAL knows of the file's commits; bits are wrong, or nothing can be read, or
-    // nothing was written.
+    // No end marker covers the file's batches. The three cases are flipped bits, an unreadable block and a lost write.
     let config = StorageConfig {
         witness_interval_ms: 60_000,
         ..roomy()
@@ -250,7 +249,7 @@ fn a_files_first_commit_that_is_gone_is_named_by_what_follows_it() {
     for harm in 0..3 {
         let mut sim = Simulation::new(12);
         solo(&mut sim, &config, |started| async move {
-            // Seventeen fill the first file.
+            // Seventeen batches fill the first file.
             for _ in 0..18 {
                 fill(&started, &started.log(0), 1, 60_000).await;
             }
@@ -280,8 +279,8 @@ fn a_files_first_commit_that_is_gone_is_named_by_what_follows_it() {
     }
 }
 
-/// A WAL in which records were carried behind newer ones of their partitions, and where the commits
-/// are that carried them.
+/// Builds a WAL in which records were relocated after newer records of their partitions. Also returns the locations of
+/// the relocation batches.
 fn carried(config: &StorageConfig) -> (Simulation, Vec<(PathBuf, u64)>) {
     let mut sim = Simulation::new(11);
     solo(&mut sim, config, |started| async move {
@@ -289,7 +288,7 @@ fn carried(config: &StorageConfig) -> (Simulation, Vec<(PathBuf, u64)>) {
         fill(&started, &started.log(0), 2, 100).await;
         fill(&started, &started.log(1), 20, 6_000).await;
         fill(&started, &started.log(0), 1, 100).await;
-        // Files are freed, and what only they have is carried.
+        // Force files to be freed, which relocates the data that only they hold.
         fill(&started, &started.log(1), 38, 6_000).await;
         for _ in 0..3 {
             fill(&started, &started.log(2), 1, 100).await;
@@ -332,7 +331,7 @@ fn records_carried_behind_newer_ones_are_named_by_the_commit_that_is_lost() {
             report.out_of_service.len()
         });
     }
-    assert!(missed > 0, "nothing that was carried was needed");
+    assert!(missed > 0, "no relocated extent was needed for recovery");
 }
 
 #[test]
@@ -344,7 +343,7 @@ fn what_may_be_of_a_lost_topic_is_kept_by_later_starts_too() {
         ..small
     };
     solo(&mut sim, &config, |started| async move {
-        // Enough for a segment; then a commit that is lost, which later ones prove.
+        // Write enough for a segment, then a batch that will be lost and later batches that prove it was durable.
         fill(&started, &started.log(0), 10, 4_000).await;
         sleep(Duration::from_millis(15)).await;
         for _ in 0..3 {
@@ -375,7 +374,7 @@ fn what_may_be_of_a_lost_topic_is_kept_by_later_starts_too() {
                     started.report.kept_directories,
                     std::slice::from_ref(&topic)
                 );
-                // Long enough for the past's files to go.
+                // Wait until the old WAL files are deleted.
                 sleep(Duration::from_secs(10)).await;
                 assert!(dir::exists(&topic).await.unwrap());
             },

@@ -1,4 +1,4 @@
-//! Fetch, by decoders and encoders of our own: records go out as the slices that they are.
+//! Hand-written Fetch request decoder and response encoder. Record bytes are sent without copying.
 
 mod request;
 mod response;

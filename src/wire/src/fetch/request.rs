@@ -8,71 +8,71 @@ use crate::error::WireError;
 use crate::primitives::{Lengths, Reader, TopicRef, topic};
 use crate::skim::decoded_bytes_max;
 
-/// A fetch request. Its strings are slices of the frame: what is to outlive the request is copied.
+/// A fetch request. Its strings are slices of the request frame; copy any that must outlive the request.
 #[derive(Debug, Clone, PartialEq)]
 pub struct FetchRequest {
-    /// The cluster that the caller believes to speak to (from version 12 on).
+    /// The cluster ID that the client expects (version 12+).
     pub cluster_id: Option<StrBytes>,
-    /// -1 for a consumer. From version 15 on it comes in the replica state.
+    /// The follower's broker ID, or -1 for a consumer. Read from the `replica_state` tagged field in version 15+.
     pub replica_id: i32,
     /// The replica's broker epoch, -1 for a consumer.
     pub replica_epoch: i64,
-    /// How long the answer may wait for `min_bytes`.
+    /// The maximum time to wait for `min_bytes` of records.
     pub max_wait_ms: i32,
-    /// What the answer waits for.
+    /// The number of record bytes to wait for before responding.
     pub min_bytes: i32,
-    /// What the answer may hold.
+    /// The maximum number of record bytes in the response.
     pub max_bytes: i32,
-    /// 0 for read_uncommitted, 1 for read_committed; nothing has checked it.
+    /// 0 for read_uncommitted, 1 for read_committed. Not validated by the decoder.
     pub isolation_level: i8,
-    /// The fetch session, 0 for none (KIP-227).
+    /// The fetch session ID, or 0 for none (KIP-227).
     pub session_id: i32,
-    /// The session's epoch: 0 asks for a new session, -1 for none.
+    /// The fetch session epoch: 0 requests a new session, -1 means no session.
     pub session_epoch: i32,
-    /// What to fetch, or what of it changed in the session.
+    /// The topics to fetch. In an incremental fetch, only the added or changed partitions.
     pub topics: SmallVec<[FetchTopic; 1]>,
-    /// What to take out of the session.
+    /// The partitions to remove from the fetch session.
     pub forgotten: Vec<ForgottenTopic>,
     /// The consumer's rack, empty if it has none.
     pub rack_id: StrBytes,
 }
 
-/// The partitions of one topic.
+/// The partitions to fetch from one topic.
 #[derive(Debug, Clone, PartialEq)]
 pub struct FetchTopic {
-    /// By name up to version 12, by id from 13 on.
+    /// The topic name up to version 12, the topic ID in version 13+.
     pub topic: TopicRef,
-    /// Its partitions.
+    /// The partitions to fetch.
     pub partitions: SmallVec<[FetchPartition; 1]>,
 }
 
-/// What to fetch of one partition.
+/// The fetch position and size limit for one partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FetchPartition {
-    /// The partition's number; nothing has checked it.
+    /// The partition index. Not validated by the decoder.
     pub partition: i32,
-    /// The leader epoch that the caller knows, -1 if none.
+    /// The client's current leader epoch, or -1 if unknown.
     pub current_leader_epoch: i32,
-    /// From which offset on.
+    /// The offset to start reading from.
     pub fetch_offset: i64,
-    /// The epoch of the caller's last record, -1 if none.
+    /// The leader epoch of the last record that the client fetched, or -1 if none.
     pub last_fetched_epoch: i32,
-    /// The caller's log start offset, -1 for a consumer.
+    /// The follower's log start offset, or -1 for a consumer.
     pub log_start_offset: i64,
-    /// What the answer may hold of this partition.
+    /// The maximum number of record bytes to return for this partition.
     pub partition_max_bytes: i32,
 }
 
-/// Partitions to take out of the session.
+/// One topic's partitions to remove from the fetch session.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ForgottenTopic {
-    /// By name up to version 12, by id from 13 on.
+    /// The topic name up to version 12, the topic ID in version 13+.
     pub topic: TopicRef,
-    /// Its partitions.
+    /// The partition indexes.
     pub partitions: Vec<i32>,
 }
 
-/// The first version that names topics by their ids.
+/// The first Fetch version that identifies topics by ID.
 pub(super) const TOPIC_IDS_FROM: i16 = 13;
 
 /// The parts of the layout that depend on the version.
@@ -95,7 +95,7 @@ impl Layout {
         }
     }
 
-    /// The least that a topic with an array of partitions takes.
+    /// Returns the minimum encoded size of a topic entry, in bytes.
     fn topic_bytes_min(self) -> usize {
         let name = if self.by_id {
             16
@@ -105,7 +105,7 @@ impl Layout {
         name + self.lengths.array_bytes_min() + self.tag_bytes
     }
 
-    /// The least that a partition takes.
+    /// Returns the minimum encoded size of a partition entry, in bytes.
     fn partition_bytes_min(self) -> usize {
         let epochs = match self.version {
             ..9 => 0,
@@ -118,7 +118,7 @@ impl Layout {
 }
 
 impl FetchRequest {
-    /// Decodes a body of a version that is served.
+    /// Decodes a Fetch request body. `version` must be supported.
     pub fn decode(version: i16, body: &Bytes) -> Result<FetchRequest, WireError> {
         let layout = Layout::of(version);
         let mut reader = Reader::new(body, decoded_bytes_max(body.len()));
@@ -222,7 +222,7 @@ fn fetch_partition(reader: &mut Reader<'_>, layout: Layout) -> Result<FetchParti
         partition_max_bytes: reader.i32()?,
     };
     if version >= 12 {
-        // What only replicas send: the directory of the replica, and its high watermark.
+        // Skip the tagged fields that only followers send: the replica's directory ID and high watermark.
         reader.tagged(|reader, tag| match tag {
             0 if version >= 17 => reader.uuid().map(|_| true),
             1 if version >= 18 => reader.i64().map(|_| true),

@@ -1,4 +1,4 @@
-//! A fetch answer, versions 4-18, as pieces: small ones that we make, and records as they are.
+//! Fetch responses, versions 4-18, encoded as a list of buffers: metadata interleaved with uncopied record slices.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use smallvec::SmallVec;
@@ -12,34 +12,34 @@ use crate::primitives::{
 use crate::produce::CurrentLeader;
 use crate::response::{Encoded, set_length};
 
-/// A fetch answer. What a version cannot carry is left out of it.
+/// A fetch response. Fields that the request's version lacks are omitted when encoding.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct FetchResponse {
-    /// How long the client was throttled.
+    /// The time for which the client is throttled because of a quota violation.
     pub throttle_time_ms: i32,
-    /// Kafka's error code for all of the request (from version 7 on), 0 for none.
+    /// The top-level error code, or 0 for none (version 7+).
     pub error_code: i16,
-    /// The fetch session, 0 for none (from version 7 on).
+    /// The fetch session ID, or 0 for none (version 7+).
     pub session_id: i32,
-    /// The topics.
+    /// The per-topic results.
     pub topics: Vec<FetchTopicResponse>,
-    /// Where the brokers named in `current_leader` are (from version 16 on).
+    /// The endpoints of the brokers referenced by `current_leader` fields (version 16+).
     pub node_endpoints: Vec<NodeEndpoint>,
 }
 
-/// One topic of a fetch answer.
+/// One topic's results in a fetch response.
 #[derive(Debug, Clone, PartialEq)]
 pub struct FetchTopicResponse {
-    /// By name up to version 12, by id from 13 on.
+    /// The topic name up to version 12, the topic ID in version 13+.
     pub topic: TopicRef,
-    /// Its partitions.
+    /// The per-partition results.
     pub partitions: Vec<FetchPartitionResponse>,
 }
 
-/// What was fetched of one partition.
+/// One partition's result in a fetch response.
 #[derive(Debug, Clone, PartialEq)]
 pub struct FetchPartitionResponse {
-    /// The partition's number.
+    /// The partition index.
     pub index: i32,
     /// Kafka's error code, 0 for none.
     pub error_code: i16,
@@ -47,24 +47,24 @@ pub struct FetchPartitionResponse {
     pub high_watermark: i64,
     /// The last stable offset, -1 if unknown.
     pub last_stable_offset: i64,
-    /// The log start offset (from version 5 on), -1 if unknown.
+    /// The log start offset, or -1 if unknown (version 5+).
     pub log_start_offset: i64,
-    /// The transactions that a read_committed consumer is to drop; `None` is null. A 4.3.0 broker
-    /// says null under read_uncommitted and when a read fails, and an empty list under
-    /// read_committed and for a topic that it does not have.
+    /// The aborted transactions whose records a read_committed consumer must discard; `None` is encoded as null. Kafka
+    /// 4.3.0 sends null under read_uncommitted and when a read fails, and an empty list under read_committed and for an
+    /// unknown topic.
     pub aborted: Option<Vec<AbortedTransaction>>,
-    /// Where to read instead (from version 11 on), -1 for here.
+    /// The replica that the consumer should fetch from, or -1 for this broker (version 11+).
     pub preferred_read_replica: i32,
-    /// The records, as the slices that they are; they are never copied.
+    /// The record batches, as slices that are never copied.
     pub records: SmallVec<[Bytes; 1]>,
-    /// Where the caller's log left ours (from version 12 on).
+    /// The point at which the client's log diverges from the leader's (version 12+).
     pub diverging_epoch: Option<DivergingEpoch>,
-    /// Who leads the partition instead (from version 12 on).
+    /// The partition's current leader, if the client should be redirected (version 12+).
     pub current_leader: Option<CurrentLeader>,
 }
 
 impl FetchPartitionResponse {
-    /// The answer for a partition that cannot be read.
+    /// Returns a partition result with the given error code, no records and unknown offsets.
     pub fn refused(index: i32, error_code: i16) -> Self {
         FetchPartitionResponse {
             index,
@@ -81,36 +81,36 @@ impl FetchPartitionResponse {
     }
 }
 
-/// A transaction that was aborted.
+/// An aborted transaction in a fetch response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AbortedTransaction {
-    /// Whose.
+    /// The ID of the transaction's producer.
     pub producer_id: i64,
-    /// Its first record here.
+    /// The offset of the transaction's first record in this partition.
     pub first_offset: i64,
 }
 
-/// The largest epoch at or below the caller's, and where it ended.
+/// The largest leader epoch not above the client's last fetched epoch, and its end offset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DivergingEpoch {
-    /// The epoch.
+    /// The leader epoch.
     pub epoch: i32,
-    /// Its end offset.
+    /// The end offset of that epoch.
     pub end_offset: i64,
 }
 
-/// What one answer can hold of records: a length on the wire has 31 bits, and this leaves room for
-/// the rest. More is an error; the broker's own limits are far below.
+/// The maximum number of record bytes in one response; encoding fails above it. A frame length has 31 bits, and this
+/// value leaves space for the other fields. The broker's own fetch limits are far lower.
 pub const RECORD_BYTES_MAX: usize = 1 << 30;
 
-/// Room that a partition's fixed fields and tags take at most.
+/// The maximum encoded size of a partition's fixed and tagged fields, in bytes.
 const PARTITION_BYTES: usize = 112;
 
-/// Room for the header, and for a topic with its name.
+/// The buffer space reserved for the response header, and for each topic with its name, in bytes.
 const TOPIC_BYTES: usize = 64;
 
-/// A fetch answer that is written as its outcomes are walked. All that is not records is written into one
-/// buffer, which is cut where records come between.
+/// A streaming encoder for a fetch response. Everything except records is written to one buffer, which is split at the
+/// positions where record slices belong.
 #[derive(Debug)]
 pub struct FetchAnswer {
     header: RequestHeader,
@@ -119,7 +119,7 @@ pub struct FetchAnswer {
 }
 
 impl FetchAnswer {
-    /// Begins the answer to the request of `header`, with so many topics.
+    /// Starts the response to the request with this `header`. `topics` is the number of topics that will follow.
     pub fn new(
         header: &RequestHeader,
         throttle_time_ms: i32,
@@ -144,7 +144,7 @@ impl FetchAnswer {
         }
     }
 
-    /// The next topic, as the version names it, and what was fetched of its partitions.
+    /// Appends a topic and its partition results. The version determines whether `topic` must be a name or an ID.
     pub fn topic(
         &mut self,
         topic: TopicNamed<'_>,
@@ -161,10 +161,10 @@ impl FetchAnswer {
         self.out.buffer.put_no_tags(lengths);
     }
 
-    /// Ends it with where the brokers are that are named in `current_leader` (from version 16 on).
+    /// Finishes the response, appending the endpoints of the brokers referenced by `current_leader` (version 16+).
     ///
     /// # Errors
-    /// More records than one answer holds: [`RECORD_BYTES_MAX`].
+    /// The response has more than [`RECORD_BYTES_MAX`] bytes of records.
     pub fn end(mut self, node_endpoints: &[NodeEndpoint]) -> Result<Encoded, WireError> {
         if self.header.version >= 16 && !node_endpoints.is_empty() {
             self.out.buffer.put_varint(1);
@@ -177,7 +177,7 @@ impl FetchAnswer {
             return Err(WireError::Encode {
                 api: self.header.api,
                 version: self.header.version,
-                reason: format!("{record_bytes} bytes of records exceed {RECORD_BYTES_MAX}"),
+                reason: format!("{record_bytes} bytes of records exceed the limit of {RECORD_BYTES_MAX}"),
             });
         }
         Ok(self.out.finish())
@@ -185,7 +185,7 @@ impl FetchAnswer {
 }
 
 impl FetchResponse {
-    /// Length, header and body, in pieces.
+    /// Encodes the length prefix, header and body as a list of buffers.
     pub(crate) fn encode(self, header: &RequestHeader) -> Result<Encoded, WireError> {
         let mut answer = FetchAnswer::new(
             header,
@@ -225,7 +225,7 @@ impl FetchPartitionResponse {
         if version >= 11 {
             buffer.put_i32(self.preferred_read_replica);
         }
-        // What is too much for one answer is an error at its end.
+        // Clamp the length here; `FetchAnswer::end` reports an oversized response as an error.
         let bytes: usize = self.records.iter().map(Bytes::len).sum();
         buffer.put_count(lengths, bytes.min(RECORD_BYTES_MAX));
         out.put_records(self.records);
@@ -242,7 +242,7 @@ fn put_tags(
 ) {
     buffer.put_varint(u32::from(diverging.is_some()) + u32::from(leader.is_some()));
     if let Some(diverging) = diverging {
-        // Tag 0, thirteen bytes: epoch, offset, no tags of its own.
+        // Tag 0 (DivergingEpoch), 13 bytes: epoch, end offset and an empty tagged-field section.
         buffer.put_varint(0);
         buffer.put_varint(13);
         buffer.put_i32(diverging.epoch);
@@ -254,7 +254,7 @@ fn put_tags(
     }
 }
 
-/// One buffer for all that is written, and the places in it where records come between.
+/// The buffer for all non-record bytes of a response, and the record slices with their insertion positions.
 #[derive(Debug, Default)]
 struct Pieces {
     buffer: BytesMut,

@@ -1,4 +1,4 @@
-//! Fetch in each version against the codec.
+//! Compares the Fetch decoder and encoder with the `kafka-protocol` crate in every version.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use kafka_protocol::messages::{
@@ -28,7 +28,7 @@ fn topic_ref(version: i16, name: TopicName, id: Uuid) -> TopicRef {
     }
 }
 
-/// What the codec decodes, in our types.
+/// Decodes a request with `kafka-protocol` and converts it to this crate's types.
 fn by_codec(version: i16, mut body: Bytes) -> FetchRequest {
     let request = CodecRequest::decode(&mut body, version).unwrap();
     let topics = request.topics.into_iter().map(|topic| FetchTopic {
@@ -89,7 +89,7 @@ fn requests_of_each_version_are_what_the_codec_decodes() {
     }
 }
 
-/// Slices of records: of one allocation, so that a test can tell a slice from a copy.
+/// Returns record slices that share one allocation, so that a test can distinguish a slice from a copy.
 fn records(index: i32) -> Vec<Bytes> {
     let batches = Bytes::from(vec![index as u8; 1000]);
     match index {
@@ -305,7 +305,7 @@ fn more_records_than_a_length_can_say_are_an_error() {
 }
 
 #[test]
-#[should_panic(expected = "a topic is named as the request named it")]
+#[should_panic(expected = "topic must be identified by name or ID as the API version requires")]
 fn a_topic_by_name_in_a_version_of_ids_is_a_mistake() {
     encode(13, response(12, 1, 1, 0));
 }
@@ -335,7 +335,7 @@ proptest! {
             match (FetchRequest::decode(version, &body), skim::check(ApiKey::Fetch, version, body)) {
                 (Ok(request), Ok(plain)) => prop_assert_eq!(request, by_codec(version, plain)),
                 (Err(_), Err(_)) => {}
-                (ours, shape) => prop_assert!(false, "version {version}: {ours:?} but {shape:?}"),
+                (ours, shape) => prop_assert!(false, "version {version}: decoder returned {ours:?}, prevalidation {shape:?}"),
             }
         }
     }

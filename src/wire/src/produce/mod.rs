@@ -1,4 +1,4 @@
-//! Produce, by decoders and encoders of our own: record bytes stay slices of the frame.
+//! Hand-written Produce request decoder and response encoder. Record bytes remain slices of the request frame.
 
 mod request;
 mod response;

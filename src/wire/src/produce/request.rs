@@ -8,47 +8,48 @@ use crate::error::WireError;
 use crate::primitives::{Lengths, Reader, TopicRef, topic};
 use crate::skim::decoded_bytes_max;
 
-/// A produce request. Its names and records are slices of the frame, which lives until the last of them
-/// is gone. One topic with one partition, which is what most have, takes no memory of its own.
+/// A produce request. Topic names and records are slices of the request frame and keep it alive. The common case of one
+/// topic with one partition needs no heap allocation.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ProduceRequest {
     /// The transactional id, if the producer has one.
     pub transactional_id: Option<StrBytes>,
-    /// 0, 1 or -1 (all); nothing has checked it.
+    /// The required acks: 0, 1 or -1 (all). Not validated by the decoder.
     pub acks: i16,
-    /// How long the client waits for the acknowledgement.
+    /// The client's timeout for the acknowledgement.
     pub timeout_ms: i32,
-    /// What to append, in the order of the request.
+    /// The data to append, in request order.
     pub topics: SmallVec<[ProduceTopic; 1]>,
 }
 
-/// The partitions of one topic. A topic may come more than once.
+/// The data to append to one topic. A topic may appear more than once in a request.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ProduceTopic {
-    /// By name up to version 12, by id from 13 on.
+    /// The topic name up to version 12, the topic ID in version 13+.
     pub topic: TopicRef,
-    /// What to append to its partitions.
+    /// The data to append to each partition.
     pub partitions: SmallVec<[ProducePartition; 1]>,
 }
 
-/// The records for one partition. A partition may come more than once.
+/// The records for one partition. A partition may appear more than once in a request.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ProducePartition {
-    /// The partition's number; nothing has checked it.
+    /// The partition index. Not validated by the decoder.
     pub index: i32,
-    /// The batches: a slice of the frame.
+    /// The record batches, as a slice of the request frame.
     pub records: Option<Bytes>,
 }
 
-/// What a partition counts against the limit of decoded memory: its own structure, and its outcome until the request
-/// is answered. Partitions with a batch never reach the limit; some fifty without any do.
+/// A type whose size is the charge per partition against the decoded-size limit. It covers the partition's struct and
+/// its result, which is held until the response is sent. Partitions that contain a batch never reach the limit; about
+/// 50 empty ones do.
 pub(crate) type PartitionCost = [u8; 512];
 
-/// The first version that names topics by their ids.
+/// The first Produce version that identifies topics by ID.
 pub(super) const TOPIC_IDS_FROM: i16 = 13;
 
 impl ProduceRequest {
-    /// Decodes a body of a version that is served.
+    /// Decodes a Produce request body. `version` must be supported.
     pub fn decode(version: i16, body: &Bytes) -> Result<ProduceRequest, WireError> {
         Self::decode_within(version, body, decoded_bytes_max(body.len()))
     }
@@ -76,12 +77,12 @@ impl ProduceRequest {
         let mut topics = SmallVec::with_capacity(count);
         for at in 0..count {
             let topic = topic(&mut reader, lengths, by_id, body)?;
-            // Filled where it stays: with its first partition inside it, it is too large to move.
+            // Fill the topic in place: it stores its first partition inline, which makes it expensive to move.
             topics.push(ProduceTopic {
                 topic,
                 partitions: SmallVec::new(),
             });
-            let ProduceTopic { partitions, .. } = topics.get_mut(at).expect("pushed just now");
+            let ProduceTopic { partitions, .. } = topics.get_mut(at).expect("topic was just pushed");
             let bytes_min = 4 + lengths.array_bytes_min() + tag_bytes;
             let count = reader.count(lengths, bytes_min, size_of::<PartitionCost>())?;
             partitions.reserve_exact(count);

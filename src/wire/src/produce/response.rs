@@ -1,4 +1,4 @@
-//! A produce answer, versions 3-13.
+//! Produce responses, versions 3-13.
 
 use std::borrow::Borrow;
 
@@ -12,49 +12,49 @@ use crate::primitives::{
 };
 use crate::response::{Encoded, set_length};
 
-/// A produce answer. What a version cannot carry is left out of it.
+/// A produce response. Fields that the request's version lacks are omitted when encoding.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ProduceResponse {
-    /// The topics, as the request named them.
+    /// The per-topic results.
     pub topics: Vec<ProduceTopicResponse>,
-    /// How long the client was throttled.
+    /// The time for which the client is throttled because of a quota violation.
     pub throttle_time_ms: i32,
-    /// Where the brokers named in `current_leader` are (from version 10 on).
+    /// The endpoints of the brokers referenced by `current_leader` fields (version 10+).
     pub node_endpoints: Vec<NodeEndpoint>,
 }
 
-/// One topic of a produce answer.
+/// One topic's results in a produce response.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ProduceTopicResponse {
-    /// As the request named it: by name up to version 12, by id from 13 on.
+    /// The topic as given in the request: its name up to version 12, its ID in version 13+.
     pub topic: TopicRef,
-    /// What became of each partition.
+    /// The per-partition results.
     pub partitions: Vec<ProducePartitionResponse>,
 }
 
-/// What became of one partition's records.
+/// The result of appending to one partition.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ProducePartitionResponse {
-    /// The partition's number.
+    /// The partition index.
     pub index: i32,
     /// Kafka's error code, 0 for none.
     pub error_code: i16,
-    /// The offset of the first record, -1 with an error.
+    /// The offset of the first appended record, or -1 on error.
     pub base_offset: i64,
     /// The time of the append under LogAppendTime, -1 otherwise.
     pub log_append_time_ms: i64,
-    /// The log start offset (from version 5 on), -1 if unknown.
+    /// The log start offset, or -1 if unknown (version 5+).
     pub log_start_offset: i64,
-    /// The records that were refused (from version 8 on).
+    /// The individual records that caused the batch to be rejected (version 8+).
     pub record_errors: Vec<RecordError>,
-    /// Why all of the batch was refused (from version 8 on).
+    /// The error message for the batch as a whole (version 8+).
     pub error_message: Option<StrBytes>,
-    /// Who leads the partition instead (from version 10 on).
+    /// The partition's current leader, if the client should be redirected (version 10+).
     pub current_leader: Option<CurrentLeader>,
 }
 
 impl ProducePartitionResponse {
-    /// The answer for a partition whose records were refused with `error_code`.
+    /// Returns a partition result with the given error code and unknown offsets.
     pub fn refused(index: i32, error_code: i16) -> Self {
         ProducePartitionResponse {
             index,
@@ -69,12 +69,12 @@ impl ProducePartitionResponse {
     }
 }
 
-/// A record that was refused.
+/// A validation error for one record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecordError {
-    /// Which record of the batch.
+    /// The index of the record in its batch.
     pub batch_index: i32,
-    /// Why.
+    /// The error message.
     pub message: Option<StrBytes>,
 }
 
@@ -83,25 +83,26 @@ pub struct RecordError {
 pub struct CurrentLeader {
     /// The leader's id, -1 if unknown.
     pub leader_id: i32,
-    /// Its epoch, -1 if unknown.
+    /// The leader epoch, or -1 if unknown.
     pub leader_epoch: i32,
 }
 
-/// Room for the answer of one partition, so that a new buffer seldom has to grow.
+/// The buffer space reserved for a single-partition response, so that a new buffer rarely has to grow.
 const ANSWER_BYTES_USUAL: usize = 128;
 
-/// A produce answer that is written as its request is walked.
+/// A streaming encoder for a produce response.
 #[derive(Debug)]
 pub struct ProduceAnswer<'a> {
     buffer: &'a mut BytesMut,
-    /// Where in the buffer it begins.
+    /// The position in `buffer` at which this response starts.
     begin: usize,
     version: i16,
     lengths: Lengths,
 }
 
 impl<'a> ProduceAnswer<'a> {
-    /// Begins the answer to the request of `header`, with so many topics, behind what `buffer` has.
+    /// Starts the response to the request with this `header`, appending to `buffer`. `topics` is the number of topics
+    /// that will follow.
     #[inline]
     pub fn new(buffer: &'a mut BytesMut, header: &RequestHeader, topics: usize) -> Self {
         let (begin, lengths) = (buffer.len(), Lengths::of(header.version >= 9));
@@ -116,7 +117,7 @@ impl<'a> ProduceAnswer<'a> {
         }
     }
 
-    /// The next topic, named as the request named it, and what became of its partitions.
+    /// Appends a topic, identified as in the request, and its partition results.
     pub fn topic(
         &mut self,
         topic: &TopicRef,
@@ -131,7 +132,7 @@ impl<'a> ProduceAnswer<'a> {
         buffer.put_no_tags(lengths);
     }
 
-    /// Ends it with where the brokers are that are named in `current_leader` (from version 10 on).
+    /// Finishes the response, appending the endpoints of the brokers referenced by `current_leader` (version 10+).
     #[inline]
     pub fn end(self, throttle_time_ms: i32, node_endpoints: &[NodeEndpoint]) {
         self.buffer.put_i32(throttle_time_ms);
@@ -147,7 +148,7 @@ impl<'a> ProduceAnswer<'a> {
 }
 
 impl ProduceResponse {
-    /// The length, the header and the body.
+    /// Encodes the length prefix, header and body.
     pub(crate) fn encode(&self, header: &RequestHeader) -> Encoded {
         let mut buffer = BytesMut::new();
         let mut answer = ProduceAnswer::new(&mut buffer, header, self.topics.len());

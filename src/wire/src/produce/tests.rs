@@ -1,4 +1,4 @@
-//! Produce in each version against the codec.
+//! Compares the Produce decoder and encoder with the `kafka-protocol` crate in every version.
 
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::messages::{
@@ -20,7 +20,7 @@ fn versions() -> impl Iterator<Item = i16> {
     ApiKey::Produce.row().served.iter()
 }
 
-/// What the codec decoded, in our types.
+/// Converts a request decoded by `kafka-protocol` to this crate's types.
 fn ours(version: i16, request: CodecRequest) -> ProduceRequest {
     let topics = request.topic_data.into_iter().map(|topic| ProduceTopic {
         topic: topic_ref(version, topic.name, topic.topic_id),
@@ -94,7 +94,7 @@ fn names_and_records_are_slices_of_the_frame_and_nothing_else_holds_it() {
         drop((slice, request));
         assert!(
             body.is_unique(),
-            "version {version}: the frame is held by something else"
+            "version {version}: the frame is still referenced"
         );
     }
 }
@@ -154,7 +154,7 @@ fn topic_of(version: i16) -> TopicRef {
     }
 }
 
-/// The answer in the codec's types, without what `version` lacks.
+/// Converts a response to the types of `kafka-protocol`, omitting the fields that `version` lacks.
 fn codec_response(version: i16, response: &ProduceResponse) -> codec::ProduceResponse {
     let partition = |p: &ProducePartitionResponse| {
         let mut out = codec::PartitionProduceResponse::default()
@@ -229,7 +229,7 @@ fn answers_of_each_version_are_byte_for_byte_what_the_codec_encodes() {
             let header = header(ApiKey::Produce, version);
             let encoded = encode_response(&header, Response::Produce(response.clone())).unwrap();
             let [bytes] = encoded.pieces.as_slice() else {
-                panic!("one piece")
+                panic!("expected a single buffer")
             };
             assert_eq!(encoded.total_bytes, bytes.len());
             assert_eq!(bytes[..4], (bytes.len() as u32 - 4).to_be_bytes());
@@ -261,7 +261,7 @@ proptest! {
             match (ProduceRequest::decode(version, &body), skim::check(ApiKey::Produce, version, body)) {
                 (Ok(request), Ok(plain)) => prop_assert_eq!(request, by_codec(version, plain)),
                 (Err(_), Err(_)) => {}
-                (ours, shape) => prop_assert!(false, "version {version}: {ours:?} but {shape:?}"),
+                (ours, shape) => prop_assert!(false, "version {version}: decoder returned {ours:?}, prevalidation {shape:?}"),
             }
         }
     }

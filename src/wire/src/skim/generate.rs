@@ -1,4 +1,4 @@
-//! Bodies of a shape, for tests.
+//! Generates message bodies from schemas, for tests.
 
 use bytes::{BufMut, BytesMut};
 
@@ -8,16 +8,16 @@ use crate::api::ApiKey;
 use crate::primitives::Write;
 use crate::testing::Numbers;
 
-/// A plain body of a request, see [`body`].
+/// Generates a random request body for this API and version with [`body`].
 pub(crate) fn body_of(api: ApiKey, version: i16, numbers: &mut Numbers) -> Vec<u8> {
     body(
-        TABLE.shape(api, version).expect("a version that is served"),
+        TABLE.shape(api, version).expect("supported API version"),
         numbers,
     )
 }
 
-/// A plain body of `shape`: small counts, ASCII strings, and numbers of zeros and ones, so that a
-/// boolean is encoded as it was read.
+/// Generates a random canonical body for `shape`, with small counts and ASCII strings. Fixed-size fields contain only
+/// the bytes 0 and 1, so that booleans round-trip.
 pub(super) fn body(shape: &Shape, numbers: &mut Numbers) -> Vec<u8> {
     let mut out = BytesMut::new();
     put(shape, numbers, &mut out);
@@ -85,7 +85,7 @@ fn put_struct(fields: &Struct, numbers: &mut Numbers, out: &mut BytesMut) {
     }
 }
 
-/// A body whose first array holds as many of the smallest elements as fit into about `bytes`.
+/// Generates a body whose first array has as many minimal elements as fit in about `bytes` bytes.
 pub(super) fn dense(shape: &Shape, bytes: usize) -> Vec<u8> {
     let mut out = BytesMut::new();
     put_dense(shape, bytes, &mut out);

@@ -1,18 +1,17 @@
-//! The skim: a body is walked by its shape before the codec sees it.
+//! Prevalidation: checks a message body against its schema before the `kafka-protocol` crate decodes it.
 //!
-//! kafka-protocol allocates what a count asks for, so that a body of four bytes could end the
-//! process. The skim walks a body by the shape of its API and version and lets it pass only if
-//! - every length fits what remains, and every count times the least that an element takes does;
-//! - nothing is null that cannot be;
-//! - what it decodes into stays within [`decoded_bytes_max`].
+//! `kafka-protocol` allocates whatever an array count declares, so a four-byte body could abort the process.
+//! Prevalidation traverses the body using the schema of its API and version, and accepts it only if:
+//! - every length fits in the remaining bytes, as does every count multiplied by the minimum element size;
+//! - no non-nullable field is null;
+//! - the decoded size is within [`decoded_bytes_max`].
 //!
-//! What Kafka's own reader lets pass and the codec would refuse or pay dearly for (invalid UTF-8,
-//! negative lengths other than -1, presence markers other than 1 and -1, unknown tagged fields),
-//! is written anew in its plain form; so the codec sees plain bodies only. As in Kafka, bytes after
-//! the message are ignored.
+//! Kafka tolerates some input that `kafka-protocol` rejects or handles expensively: invalid UTF-8, negative lengths
+//! other than -1, presence markers other than 1 and -1, and unknown tagged fields. Such a body is rewritten in
+//! canonical form, so `kafka-protocol` sees only canonical bodies. As in Kafka, trailing bytes are ignored.
 //!
-//! The shapes are in `messages.txt`. No shape, no API: a test holds them against the API table.
-//! Nesting is bounded by the shapes, none of which is recursive.
+//! The request schemas are in `messages.txt`; a test checks that they cover exactly the API table. No schema is
+//! recursive, which limits the nesting depth.
 
 mod cost;
 mod parse;
@@ -36,15 +35,14 @@ use crate::primitives::Reader;
 pub use cost::working_bytes;
 use shape::{Shape, Table};
 
-/// A body may decode into so many times its own bytes. The most that a body without empty names
-/// asks for is 24 (Metadata for topics of one-letter names); three bytes are a name, and 72 the
-/// structure that holds it.
+/// The maximum ratio of a body's decoded size to its encoded size. Without empty names, the highest ratio is 24: in a
+/// Metadata request with one-letter topic names, each 3-byte name decodes into a 72-byte struct.
 pub const DECODED_FACTOR: usize = 32;
 
-/// What a body may decode into however short it is.
+/// The decoded size in bytes that is allowed for any body, however short.
 pub const DECODED_BYTES_FLOOR: usize = 16 * 1024;
 
-/// The most memory that a body of `body_bytes` may decode into.
+/// Returns the maximum memory in bytes that decoding a body of `body_bytes` may allocate.
 pub const fn decoded_bytes_max(body_bytes: usize) -> usize {
     body_bytes
         .saturating_mul(DECODED_FACTOR)
@@ -52,10 +50,10 @@ pub const fn decoded_bytes_max(body_bytes: usize) -> usize {
 }
 
 static TABLE: LazyLock<Table> = LazyLock::new(|| {
-    Table::parse(include_str!("messages.txt")).expect("a test parses the same text")
+    Table::parse(include_str!("messages.txt")).expect("built-in schemas are valid (checked by a test)")
 });
 
-/// Checks a body, and gives back what the codec may decode: mostly the same bytes.
+/// Prevalidates a request body and returns its canonical form (usually the same bytes), which is safe to decode.
 pub fn check(api: ApiKey, version: i16, body: Bytes) -> Result<Bytes, WireError> {
     let shape = TABLE
         .shape(api, version)

@@ -1,7 +1,7 @@
-//! `messages.txt` into shapes.
+//! Parser for the schema notation of `messages.txt` and `responses.txt`.
 //!
-//! `## KEY NAME` opens an API, `FIRST-LAST (...)` gives the shape of some of its versions, `#`
-//! begins a comment. The text is ours, so an error is a mistake in it, which a test finds.
+//! `## KEY NAME` starts an API, `FIRST-LAST (...)` gives the schema for a range of its versions, and `#` starts a
+//! comment. The files are compiled in, so a parse error is a bug, which a test catches.
 
 use kafka_protocol::protocol::StrBytes;
 
@@ -9,15 +9,15 @@ use super::shape::{Array, Shape, Struct, Table, element_bytes};
 use crate::api::ApiKey;
 use crate::primitives::Lengths;
 
-/// A mistake in the text.
+/// An error in a schema file.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("messages.txt line {line}, at {rest:?}: {what}")]
 pub(super) struct ParseError {
-    /// The line, counted from 1.
+    /// The line number, starting at 1.
     pub(super) line: usize,
-    /// What is left of the line.
+    /// The unparsed remainder of the line.
     pub(super) rest: String,
-    /// What is wrong.
+    /// The error message.
     pub(super) what: &'static str,
 }
 
@@ -25,7 +25,7 @@ pub(super) struct ParseError {
 type ElementBytes = fn(ApiKey, &str) -> Option<usize>;
 
 impl Table {
-    /// The table that `text` describes.
+    /// Parses request schemas from `text`.
     pub(super) fn parse(text: &str) -> Result<Table, ParseError> {
         Table::parse_with(text, element_bytes)
     }
@@ -42,11 +42,11 @@ impl Table {
             };
             if let Some(heading) = line.strip_prefix("## ") {
                 api =
-                    Some(heading_api(heading).ok_or_else(|| error(line, "no API that is served"))?);
+                    Some(heading_api(heading).ok_or_else(|| error(line, "unsupported API in heading"))?);
             } else if !line.is_empty() && !line.starts_with('#') {
-                let api = api.ok_or_else(|| error(line, "a shape before the first API"))?;
+                let api = api.ok_or_else(|| error(line, "schema before the first API heading"))?;
                 let (versions, shape) =
-                    versions(line).ok_or_else(|| error(line, "FIRST-LAST is missing"))?;
+                    versions(line).ok_or_else(|| error(line, "missing FIRST-LAST version range"))?;
                 let mut parser = Parser {
                     api,
                     element_bytes,
@@ -58,7 +58,7 @@ impl Table {
                     .and_then(|shape| parser.end().map(|()| shape))
                     .map_err(|what| error(parser.rest, what))?;
                 if !table.insert(api, versions, shape) {
-                    return Err(error(line, "a version with two shapes"));
+                    return Err(error(line, "duplicate schema for a version"));
                 }
             }
         }
@@ -81,7 +81,7 @@ struct Parser<'a> {
     api: ApiKey,
     element_bytes: ElementBytes,
     rest: &'a str,
-    /// The names of the arrays that we are in.
+    /// The names of the enclosing fields, outermost first.
     path: Vec<&'a str>,
 }
 
@@ -112,7 +112,7 @@ impl<'a> Parser<'a> {
         if self.rest.is_empty() {
             Ok(())
         } else {
-            Err("something follows the shape")
+            Err("trailing text after the schema")
         }
     }
 
@@ -148,7 +148,7 @@ impl<'a> Parser<'a> {
                 lengths: Lengths::Compact,
                 nullable: self.eat("?"),
             },
-            _ => return Err("an unknown type"),
+            _ => return Err("unknown field type"),
         };
         Ok(shape)
     }
@@ -156,18 +156,18 @@ impl<'a> Parser<'a> {
     fn array(&mut self, lengths: Lengths) -> Parsed<Shape> {
         let element = self.shape()?;
         if !self.eat("]") {
-            return Err("an array without its end");
+            return Err("unterminated array");
         }
         let element_bytes = match &element {
             Shape::Fixed(bytes) => *bytes,
             Shape::Str { .. } => size_of::<StrBytes>(),
             Shape::Struct(_) => (self.element_bytes)(self.api, &self.path.join("."))
-                .ok_or("an array whose structure's size is not known")?,
-            Shape::Bytes { .. } | Shape::Array(_) => return Err("an array of such elements"),
+                .ok_or("unknown in-memory size of array element")?,
+            Shape::Bytes { .. } | Shape::Array(_) => return Err("arrays of bytes or arrays are not supported"),
         };
         let element_bytes_min = element.bytes_min();
         if element_bytes_min == 0 {
-            return Err("an array of elements that take nothing");
+            return Err("array of zero-size elements");
         }
         let nullable = self.eat("?");
         Ok(Shape::Array(Box::new(Array {
@@ -179,7 +179,7 @@ impl<'a> Parser<'a> {
         })))
     }
 
-    /// What stands between `(` and `)`.
+    /// Parses the fields of a struct, between `(` and `)`.
     fn fields(&mut self) -> Parsed<Shape> {
         let mut fields = Vec::new();
         let mut tagged = None;
@@ -194,7 +194,7 @@ impl<'a> Parser<'a> {
                 }
             }
             if !self.eat(" ") && !self.rest.starts_with(')') {
-                return Err("fields without a space between them");
+                return Err("missing space between fields");
             }
         }
         let nullable = self.eat("?");
@@ -208,7 +208,7 @@ impl<'a> Parser<'a> {
     fn named(&mut self) -> Parsed<Shape> {
         let name = self.word();
         if name.is_empty() || !self.eat(":") {
-            return Err("a field without a name");
+            return Err("missing field name");
         }
         self.path.push(name);
         let shape = self.shape();
@@ -220,9 +220,9 @@ impl<'a> Parser<'a> {
         let mut known = Vec::new();
         if self.eat("{") {
             while !self.eat("}") {
-                let tag = self.word().parse().map_err(|_| "a tag that is no number")?;
+                let tag = self.word().parse().map_err(|_| "tag is not a number")?;
                 if !self.eat("=") {
-                    return Err("a tag without a field");
+                    return Err("missing field after tag");
                 }
                 known.push((tag, self.named()?));
                 self.eat(" ");

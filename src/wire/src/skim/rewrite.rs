@@ -1,17 +1,17 @@
-//! A body that was walked, written anew in its plain form.
+//! Rewrites a validated message body in canonical form.
 //!
-//! Strings become UTF-8, every null the one null that the codec knows, and unknown tagged fields
-//! are left out. At most three times the body's bytes, and only for bodies which no client sends
-//! unless it is newer than we are, or strange.
+//! Strings become valid UTF-8, every null gets the encoding that `kafka-protocol` expects, and unknown tagged fields
+//! are dropped. The result is at most three times the size of the input. Only bodies from newer or non-conforming
+//! clients need rewriting.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::shape::{Shape, Struct};
 use crate::primitives::{Reader, Write};
 
-const WALKED: &str = "the walk let it pass";
+const WALKED: &str = "body was already validated";
 
-/// The plain form of a body that the walk let pass.
+/// Returns the canonical form of a body that has already been validated against `shape`.
 pub(super) fn plain(shape: &Shape, body: &[u8]) -> Bytes {
     let mut out = BytesMut::with_capacity(body.len());
     put(shape, &mut Reader::new(body, usize::MAX), &mut out);
@@ -78,7 +78,7 @@ fn put_tagged(known: &[(u32, Shape)], reader: &mut Reader<'_>, out: &mut BytesMu
         put(shape, reader, &mut value);
         count += 1;
         tags.put_varint(tag);
-        tags.put_varint(u32::try_from(value.len()).expect("a body's lengths fit 31 bits"));
+        tags.put_varint(u32::try_from(value.len()).expect("body lengths fit in 31 bits"));
         tags.put_slice(&value);
         Ok(true)
     });

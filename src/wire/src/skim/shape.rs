@@ -1,4 +1,4 @@
-//! The shapes of messages, and what their elements take on the wire and in memory.
+//! Message schemas, with the encoded and in-memory sizes of their elements.
 
 use std::collections::BTreeMap;
 
@@ -11,46 +11,46 @@ use crate::messages as m;
 use crate::primitives::Lengths;
 use crate::produce::{PartitionCost, ProduceTopic};
 
-/// How a field lies on the wire.
+/// The wire layout of a field.
 #[derive(Debug)]
 pub(super) enum Shape {
-    /// So many bytes, whatever they are.
+    /// A fixed number of bytes with any content.
     Fixed(usize),
     /// A string.
     Str { lengths: Lengths, nullable: bool },
-    /// Bytes.
+    /// A length-prefixed byte sequence.
     Bytes { lengths: Lengths, nullable: bool },
-    /// A count, then elements.
+    /// An array: a count followed by the elements.
     Array(Box<Array>),
-    /// Fields in a row.
+    /// A sequence of fields.
     Struct(Struct),
 }
 
-/// A count, then elements.
+/// The schema of an array: a count followed by the elements.
 #[derive(Debug)]
 pub(super) struct Array {
     pub(super) lengths: Lengths,
     pub(super) nullable: bool,
     pub(super) element: Shape,
-    /// The least that an element takes on the wire: never zero.
+    /// The minimum encoded size of an element, in bytes. Never zero.
     pub(super) element_bytes_min: usize,
-    /// What an element takes in the vector that it is decoded into.
+    /// The in-memory size of a decoded element, in bytes.
     pub(super) element_bytes: usize,
 }
 
-/// Fields in a row.
+/// The schema of a struct: a sequence of fields.
 #[derive(Debug)]
 pub(super) struct Struct {
-    /// Whether a presence marker comes before.
+    /// Whether the struct is nullable, and therefore prefixed by a presence marker.
     pub(super) nullable: bool,
-    /// Neighbours of fixed size are one.
+    /// The fields in wire order. Adjacent fixed-size fields are merged.
     pub(super) fields: Box<[Shape]>,
-    /// The tagged fields that are known; none if the message has no tagged fields at all.
+    /// The known tagged fields, or `None` if this version has no tagged-field section.
     pub(super) tagged: Option<Box<[(u32, Shape)]>>,
 }
 
 impl Shape {
-    /// The least that it takes on the wire.
+    /// Returns the minimum encoded size, in bytes.
     pub(super) fn bytes_min(&self) -> usize {
         match self {
             Shape::Fixed(bytes) => *bytes,
@@ -65,7 +65,7 @@ impl Shape {
         }
     }
 
-    /// The bytes that it takes on the wire, if they are always as many.
+    /// Returns the encoded size in bytes if it is constant.
     pub(super) fn bytes_fixed(&self) -> Option<usize> {
         match self {
             Shape::Fixed(bytes) => Some(*bytes),
@@ -79,7 +79,7 @@ impl Shape {
     }
 }
 
-/// The shapes of all requests that are served.
+/// Message schemas, indexed by API and version.
 #[derive(Debug, Default)]
 pub(super) struct Table {
     shapes: Vec<Shape>,
@@ -91,7 +91,7 @@ impl Table {
         self.shapes.get(*self.rows.get(&(api, version))?)
     }
 
-    /// Adds a shape; false if one of the versions has one already.
+    /// Adds a schema for `versions`. Returns false if any of those versions already had one.
     pub(super) fn insert(
         &mut self,
         api: ApiKey,
@@ -107,7 +107,7 @@ impl Table {
         fresh
     }
 
-    /// The APIs and versions that have a shape.
+    /// Returns every API and version that has a schema.
     #[cfg(test)]
     pub(super) fn rows(&self) -> impl Iterator<Item = (ApiKey, i16)> {
         self.rows.keys().copied()
@@ -116,10 +116,10 @@ impl Table {
 
 macro_rules! elements {
     ($($api:ident $path:pat => $element:ty;)*) => {
-        /// What a structure in an array takes in memory, by the path of the array's name.
+        /// Returns the in-memory size of the element struct of the array with this field path.
         ///
-        /// A size for each path rather than a guess from the fields: the codec's structures hold the fields
-        /// of all versions, with a map for tagged fields in each.
+        /// Sizes are listed per path instead of derived from the schema, because each `kafka-protocol` struct holds the
+        /// fields of all versions plus a map of tagged fields.
         pub(super) fn element_bytes(api: ApiKey, path: &str) -> Option<usize> {
             match (api, path) {
                 $((ApiKey::$api, $path) => Some(size_of::<$element>()),)*

@@ -1,4 +1,4 @@
-//! The skim against the API table, the codec, and what a real 4.3.0 broker was seen to do.
+//! Tests prevalidation against the API table, `kafka-protocol` and the observed behaviour of Kafka 4.3.0.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use proptest::prelude::*;
@@ -34,7 +34,7 @@ fn shapes_are_flexible_from_the_version_on_that_the_table_says() {
             ..
         }) = shape
         else {
-            panic!("{api:?} {version} is no structure");
+            panic!("{api:?} {version} is not a struct");
         };
         assert_eq!(
             tagged.is_some(),
@@ -47,31 +47,31 @@ fn shapes_are_flexible_from_the_version_on_that_the_table_says() {
 #[test]
 fn mistakes_in_the_text_are_named_with_their_line() {
     for (text, what) in [
-        ("## 3 Produce", "no API that is served"),
-        ("0-1 ()", "a shape before the first API"),
-        ("## 3 Metadata\nx ()", "FIRST-LAST is missing"),
+        ("## 3 Produce", "unsupported API in heading"),
+        ("0-1 ()", "schema before the first API heading"),
+        ("## 3 Metadata\nx ()", "missing FIRST-LAST version range"),
         (
             "## 3 Metadata\n0-1 (a:i32",
-            "fields without a space between them",
+            "missing space between fields",
         ),
-        ("## 3 Metadata\n0-1 (:i32)", "a field without a name"),
-        ("## 3 Metadata\n0-1 (a:i32)x", "something follows the shape"),
-        ("## 3 Metadata\n0-1 (a:i33)", "an unknown type"),
-        ("## 3 Metadata\n0-1 (a:[i32)", "an array without its end"),
+        ("## 3 Metadata\n0-1 (:i32)", "missing field name"),
+        ("## 3 Metadata\n0-1 (a:i32)x", "trailing text after the schema"),
+        ("## 3 Metadata\n0-1 (a:i33)", "unknown field type"),
+        ("## 3 Metadata\n0-1 (a:[i32)", "unterminated array"),
         (
             "## 3 Metadata\n0-1 (a:[(b:i8)])",
-            "an array whose structure's size is not known",
+            "unknown in-memory size of array element",
         ),
         (
             "## 3 Metadata\n0-1 (topics:[()])",
-            "an array of elements that take nothing",
+            "array of zero-size elements",
         ),
         (
             "## 3 Metadata\n0-1 (a:i8:i8)",
-            "fields without a space between them",
+            "missing space between fields",
         ),
-        ("## 3 Metadata\n0-1 ()\n1-2 ()", "a version with two shapes"),
-        ("## 3 Metadata\n0-1 (~{x=a:i8})", "a tag that is no number"),
+        ("## 3 Metadata\n0-1 ()\n1-2 ()", "duplicate schema for a version"),
+        ("## 3 Metadata\n0-1 (~{x=a:i8})", "tag is not a number"),
     ] {
         let error = Table::parse(text).unwrap_err();
         assert_eq!(error.what, what, "{text}");
@@ -107,7 +107,7 @@ fn a_count_that_cannot_fit_is_refused_before_anything_is_allocated() {
 
 #[test]
 fn a_count_is_refused_exactly_when_its_elements_cannot_fit() {
-    // Two bytes are the least of a name, so that two names may be announced before four bytes.
+    // A topic name takes at least two bytes, so a count of 2 is valid when four bytes remain.
     assert!(
         check(
             ApiKey::Metadata,
@@ -129,7 +129,7 @@ fn a_count_is_refused_exactly_when_its_elements_cannot_fit() {
 
 #[test]
 fn null_is_refused_where_it_cannot_be() {
-    // As a 4.3.0 broker, which closes the connection.
+    // Kafka 4.3.0 also rejects these requests, by closing the connection.
     assert_eq!(
         problem(ApiKey::Metadata, 0, &[0xff; 4]),
         Problem::UnexpectedNull
@@ -166,7 +166,7 @@ fn truncation_and_overlong_integers_and_strings_are_refused() {
     );
 }
 
-/// What a real broker was seen to answer, and the codec alone would refuse.
+/// Kafka was observed to accept these requests, which `kafka-protocol` alone would reject.
 #[test]
 fn what_kafka_lets_pass_passes_in_its_plain_form() {
     let pass =
@@ -254,7 +254,7 @@ fn each_request_comes_back_as_the_codec_encodes_it() {
     }
 }
 
-/// Decodes, and holds what it allocates against the limit.
+/// Decodes a request and asserts that the allocated memory is within the limit.
 fn decode_within_bounds(api: ApiKey, version: i16, body: Bytes) {
     let limit = decoded_bytes_max(body.len()) as u64;
     let (header, skimmed) = (header(api, version), check(api, version, body.clone()));
@@ -262,9 +262,9 @@ fn decode_within_bounds(api: ApiKey, version: i16, body: Bytes) {
     let info =
         allocation_counter::measure(|| decoded = Some(Request::decode(&header, body.clone())));
     match decoded.unwrap() {
-        // What it refuses, it refuses for less than what it accepts.
+        // A malformed request may be rejected, but must also stay within the allocation limit.
         Err(WireError::Malformed { .. }) => {}
-        Err(error) => panic!("{api:?} {version} {body:?} passed the skim, but {error}"),
+        Err(error) => panic!("{api:?} {version} {body:?} passed prevalidation but failed to decode: {error}"),
         Ok(_) => assert!(skimmed.is_ok(), "{api:?} {version} {body:?}: {skimmed:?}"),
     }
     assert!(
@@ -279,7 +279,7 @@ fn decode_within_bounds(api: ApiKey, version: i16, body: Bytes) {
 fn shapes_at_the_limit_allocate_within_it() {
     for (api, version) in rows() {
         let shape = TABLE.shape(api, version).unwrap();
-        // Zeros are empty strings and arrays, so that an array of them is the densest there is.
+        // Zero bytes encode empty strings and arrays, which gives the most elements per byte.
         for byte in [0, 1, 2, 0xff] {
             for bytes in [0, 100, 10_000, 300_000] {
                 decode_within_bounds(api, version, Bytes::from(vec![byte; bytes]));

@@ -1,10 +1,10 @@
-//! The walk: is a body of its shape, and is it plain?
+//! Validates a message body against its schema and detects whether it is in canonical form.
 
 use super::shape::{Array, Shape, Struct};
 use crate::error::{Problem, WireError};
 use crate::primitives::{Lengths, Reader};
 
-/// Walks a body. False if it is to be written anew before the codec sees it.
+/// Validates a body. Returns false if it is valid but must be canonicalized before `kafka-protocol` decodes it.
 pub(super) fn is_plain(shape: &Shape, reader: &mut Reader<'_>) -> Result<bool, WireError> {
     match shape {
         Shape::Fixed(bytes) => reader.take(*bytes).map(|_| true),
@@ -32,7 +32,8 @@ fn str_is_plain(
         Some(bytes) => {
             let plain = std::str::from_utf8(bytes).is_ok();
             if !plain {
-                // Each byte may become the three of a replacement character, in a buffer that grows.
+                // Each invalid byte may expand to a three-byte replacement character, and the buffer may be
+                // reallocated.
                 reader.charge(8 * bytes.len())?;
             }
             Ok(plain)
@@ -42,8 +43,8 @@ fn str_is_plain(
     }
 }
 
-/// Whether the null that `bytes` begin with, a length of `length_bytes` unless it is compact, is
-/// the one that the codec knows.
+/// Returns whether the null at the start of `bytes` has the encoding that `kafka-protocol` expects. `length_bytes` is
+/// the width of a non-compact length.
 fn null_is_plain(bytes: &[u8], lengths: Lengths, length_bytes: usize) -> bool {
     match lengths {
         Lengths::Fixed => bytes.iter().take(length_bytes).all(|byte| *byte == 0xff),
@@ -63,7 +64,7 @@ fn array_is_plain(array: &Array, reader: &mut Reader<'_>) -> Result<bool, WireEr
         };
     };
     if let Some(bytes) = array.element.bytes_fixed() {
-        // No overflow: the count fits the body by now.
+        // Cannot overflow: the count was already checked against the body size.
         return reader.take(count * bytes).map(|_| true);
     }
     let mut plain = true;

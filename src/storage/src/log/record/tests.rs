@@ -138,7 +138,7 @@ fn what_no_log_can_have_been_like_is_no_record() {
         record.encode(&mut w);
         let read = PartitionRecord::decode(&mut Reader(&w.0));
         assert_eq!(read.is_some(), number == 0, "change {number}");
-        // A log out of service may well be like this, and takes no checkpoint along.
+        // An offline log can be in this state, and must not invalidate the whole checkpoint.
         let kept = record.of_a_damaged_log();
         let mut w = Writer::default();
         kept.encode(&mut w);

@@ -1,7 +1,7 @@
 //! Decoding of responses, with the same prevalidation as requests.
 //!
-//! A broker that we connect to is as untrusted as a client. Nothing from it may reach
-//! kafka-protocol's decoders except through this module. The schemas are in `responses.txt`.
+//! A remote broker is as untrusted as a client. Its responses may reach the decoders of `kafka-protocol` only through
+//! this module. The schemas are in `responses.txt`.
 
 mod elements;
 #[cfg(test)]
@@ -28,7 +28,7 @@ const CONSUMER_PROTOCOL_VERSION_MAX: i16 = 3;
 
 static RESPONSES: LazyLock<Table> = LazyLock::new(|| {
     Table::parse_with(include_str!("../responses.txt"), elements::element_bytes)
-        .expect("a test parses the same text")
+        .expect("built-in schemas are valid (checked by a test)")
 });
 
 /// The subscription and the assignment of `ConsumerProtocol`, under the APIs that carry them.
@@ -44,7 +44,7 @@ static CONSUMER_PROTOCOL: LazyLock<Table> = LazyLock::new(|| {
         ApiKey::JoinGroup => Some(size_of::<consumer_protocol_subscription::TopicPartition>()),
         _ => Some(size_of::<consumer_protocol_assignment::TopicPartition>()),
     };
-    Table::parse_with(SCHEMAS, element_bytes).expect("a test parses the same text")
+    Table::parse_with(SCHEMAS, element_bytes).expect("built-in schemas are valid (checked by a test)")
 });
 
 /// Decodes a response frame (without its length) to a request `Q` of this version. Returns the
