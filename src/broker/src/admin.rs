@@ -1,4 +1,4 @@
-//! Administrative requests: what is asked of the controller, and how its answers come back.
+//! Administrative requests: topic, partition and configuration changes that are forwarded to the controller.
 
 use crate::BrokerError;
 use crate::broker::{Broker, Inner};
@@ -21,13 +21,13 @@ use std::time::Duration;
 use tailwater_shards::{YieldBudget, YieldingIterator, timeout};
 
 impl Broker {
-    /// Whether anybody has a quota.
+    /// Returns whether any client quota is configured.
     pub fn has_quotas(&self) -> bool {
         !self.inner.image.borrow().security().quotas.is_empty()
     }
 }
 
-/// Waits for the controller for no longer than `wait_max`. What it has begun it finishes all the same.
+/// Waits at most `wait_max` for the controller. A change that has started still completes after the timeout.
 async fn within<T>(
     wait_max: Duration,
     asked: impl Future<Output = Result<T, BrokerError>>,
@@ -37,7 +37,7 @@ async fn within<T>(
         .unwrap_or(Err(BrokerError::RequestTimedOut))
 }
 
-/// The outcomes of a request that has failed as a whole.
+/// Returns `error` as the result for every key of a request that failed as a whole.
 fn all_failed<K, T>(keys: BTreeSet<K>, error: BrokerError) -> Vec<(K, Result<T, BrokerError>)> {
     keys.into_iter()
         .map(|key| (key, Err(error.clone())))
@@ -64,12 +64,12 @@ pub(crate) async fn create_topics(
     outcomes.unwrap_or_else(|error| all_failed(names, error))
 }
 
-/// How long Metadata waits for topics that it creates.
+/// The timeout for topic auto-creation during a Metadata request.
 const AUTO_CREATE_WAIT_MAX: Duration = Duration::from_secs(30);
 
 impl Broker {
-    /// Creates topics because Metadata asked for them, if `auto.create.topics.enable` says so;
-    /// one outcome for each name. The image has them afterwards.
+    /// Auto-creates topics for a Metadata request if `auto.create.topics.enable` is set. Returns one result per name;
+    /// created topics are then in the metadata image.
     pub async fn auto_create_topics(
         &self,
         names: Vec<Arc<str>>,
@@ -104,7 +104,7 @@ impl Broker {
             {
                 work.spend(1).await;
                 match outcome {
-                    // Another client may have asked at the same time.
+                    // Another client may have created the topic concurrently.
                     Ok(_) | Err(BrokerError::TopicAlreadyExists(_)) => {}
                     Err(error) => {
                         refused.insert(name, error);
@@ -119,8 +119,8 @@ impl Broker {
         names.into_iter().map(outcome).collect_yielding().await
     }
 
-    /// Deletes topics: durable, and every owner has stopped, when it answers. A name or id that
-    /// the request has twice gets one outcome.
+    /// Deletes topics. Returns once the deletion is durable and every owning shard has stopped the partitions. A name
+    /// or ID that is repeated in the request gets one result.
     pub async fn delete_topics(
         &self,
         keys: Vec<TopicKey>,
@@ -137,7 +137,7 @@ impl Broker {
         })
     }
 
-    /// Adds partitions. A name that the request has twice gets one outcome.
+    /// Adds partitions to topics. A name that is repeated in the request gets one result.
     pub async fn create_partitions(
         &self,
         topics: Vec<CreatePartitions>,
@@ -163,7 +163,7 @@ impl Broker {
         topic_entries(&self.inner.settings(), &topic.overrides, listing)
     }
 
-    /// Lists configurations; one outcome for each query, in order.
+    /// Handles DescribeConfigs. Returns one result per query, in order.
     pub fn describe_configs(
         &self,
         queries: Vec<ConfigQuery>,
@@ -209,7 +209,7 @@ pub(crate) async fn alter_configs(
     outcomes
 }
 
-/// What one resource has.
+/// A resource with its configuration entries.
 type Described = (ConfigResource, Result<Vec<ConfigEntry>, BrokerError>);
 
 fn entries_of(
@@ -241,8 +241,8 @@ fn entries_of(
     }
 }
 
-/// The configurations of the broker with that id: the process's, but for what each shard has of its
-/// own. On its own port a shard tells of itself only, as each of Kafka's brokers does.
+/// Adapts the process-wide `entries` to broker `id` by substituting the per-shard values. On its own port a shard
+/// describes only itself, as a Kafka broker does.
 fn of_node(
     broker: &Inner,
     reach: Reach,

@@ -1,4 +1,4 @@
-//! The broker of one shard.
+//! The per-shard broker: its state and its public entry points.
 
 use crate::config::{BrokerSettings, ConfigChange, ConfigOutcome};
 use crate::coordinator::{self, CoordinatorMemory, Coordinators, Hosted};
@@ -29,55 +29,55 @@ use tailwater_storage::{Generation, Storage, TopicPartition, owner};
 use tailwater_transaction::Transactions;
 use uuid::Uuid;
 
-/// The mesh between brokers, as one shard holds it.
+/// One shard's handle to the cross-shard message channels (the mesh).
 pub type BrokerMesh = Mesh<ShardRequest, ShardReply>;
-/// One shard's ends of the mesh between brokers, until it attaches to them.
+/// One shard's mesh endpoints before the shard attaches to them.
 pub type BrokerMeshEnds = MeshEnds<ShardRequest, ShardReply>;
 
-/// How many requests may be under way from one shard to another. One more waits, and with it the
-/// connection that has it.
+/// Limit on requests in flight from one shard to another. Further requests wait, which applies backpressure to their
+/// connections.
 const MESH_CREDITS: usize = 256;
-/// How many changes of metadata a shard may have under way at the controller's: they are carried out
-/// one after the other, and each holds its credit until it is durable. One more waits here, and
-/// holds none that a produce waits for.
+/// Limit on metadata changes that a shard has in flight to the controller. Changes run serially and each holds a mesh
+/// credit until it is durable, so further changes wait locally instead of taking credits from produce requests.
 pub(crate) const CHANGES_MAX: u64 = 16;
-/// The same for what may have to wait for the owner's disk: offsets by time, deletions of records.
+/// Limit on cross-shard requests in flight that may wait for disk I/O (timestamp lookups, DeleteRecords), so that they
+/// cannot take all mesh credits.
 pub(crate) const DISK_ASKS_MAX: u64 = 64;
 
-/// A mesh for the brokers of that many shards: one element for each.
+/// Creates the mesh for `shards` shards and returns the endpoints of each shard.
 pub fn broker_mesh(shards: u16) -> Vec<BrokerMeshEnds> {
     tailwater_shards::mesh(shards, MESH_CREDITS)
 }
 
-/// What every shard's broker is told at its start.
+/// Startup configuration, the same for every shard's broker.
 #[derive(Clone, Debug)]
 pub struct BrokerConfig {
-    /// The brokers that clients are told of, with their ids.
+    /// The broker IDs advertised to clients.
     pub nodes: Nodes,
-    /// The path that DescribeLogDirs tells.
+    /// The path that DescribeLogDirs reports.
     pub data_dir: String,
 }
 
-/// What a start of the process found, the same for every shard's broker.
+/// State recovered at startup, the same for every shard's broker.
 #[derive(Clone, Debug)]
 pub struct BrokerSeed {
-    /// This start's generation.
+    /// The generation of this process run.
     pub generation: Generation,
     /// The data directory's cluster id.
     pub cluster_id: Uuid,
-    /// The metadata, replayed over the static settings.
+    /// The cluster metadata, replayed on top of the static settings.
     pub metadata: MetadataState,
 }
 
-/// The broker of one shard. Cheap to clone; every method may be called on the broker's own shard
-/// only, and finds what other shards own through the mesh.
+/// Handle to one shard's broker; cheap to clone. Methods must be called on that shard, and forward work for other
+/// shards' partitions through the mesh.
 #[derive(Clone)]
 pub struct Broker {
     pub(crate) inner: Rc<Inner>,
     pub(crate) reach: Reach,
 }
 
-/// What the parts of the broker share.
+/// The per-shard state that all broker modules share.
 pub(crate) struct Inner {
     pub(crate) shard: ShardId,
     pub(crate) shards: u16,
@@ -89,21 +89,21 @@ pub(crate) struct Inner {
     pub(crate) storage: Storage,
     pub(crate) partitions: RefCell<PartitionTable>,
     pub(crate) fetches: Fetches,
-    /// The coordinators of the groups whose partitions this shard owns.
+    /// The group coordinators for the `__consumer_offsets` partitions that this shard owns.
     pub(crate) groups: Coordinators<Groups>,
-    /// The same of transactional ids.
+    /// The transaction coordinators for the `__transaction_state` partitions that this shard owns.
     pub(crate) transactions: Coordinators<Transactions>,
-    /// What all coordinators of the shard may take.
+    /// The memory budget shared by this shard's coordinators.
     pub(crate) coordinator_memory: Rc<CoordinatorMemory>,
     pub(crate) workspace: RefCell<Workspace>,
-    /// Held by the append whose turn it is while the log has no room.
+    /// Serializes appends while the WAL is full; held by the append at the head of the queue.
     pub(crate) append_gate: Semaphore,
-    /// Bounds changes of metadata that the controller is asked for.
+    /// Limits the metadata changes in flight to the controller.
     pub(crate) changes: Semaphore,
-    /// Bounds what other shards are asked for that may wait for their disks.
+    /// Limits the cross-shard requests in flight that may wait for disk I/O.
     pub(crate) disk_asks: Semaphore,
     pub(crate) producer_ids: ProducerIds,
-    /// On shard 0 only.
+    /// The controller; present on shard 0 only.
     pub(crate) controller: Option<ControllerService>,
     pub(crate) stopping: Notify,
     is_stopping: Cell<bool>,
@@ -111,11 +111,11 @@ pub(crate) struct Inner {
 }
 
 impl Broker {
-    /// Starts this shard's broker: opens the logs that the shard owns and answers the other shards
-    /// from here on. Requests of theirs that came earlier were kept.
+    /// Starts this shard's broker: opens the logs that the shard owns and begins serving other shards, including
+    /// requests that they queued earlier.
     ///
     /// # Errors
-    /// `StoredMetadata` when what is stored about producers cannot be understood.
+    /// `StoredMetadata` if stored producer state cannot be decoded.
     pub fn start(
         seed: BrokerSeed,
         storage: Storage,
@@ -172,19 +172,19 @@ impl Broker {
         })
     }
 
-    /// This shard's image of the metadata. Immutable: hold it as long as a request lasts.
+    /// Returns this shard's metadata image. The image is immutable; hold it for the duration of a request.
     pub fn image(&self) -> Arc<MetadataImage> {
         self.inner.image()
     }
 
-    /// The cluster's id.
+    /// Returns the cluster ID.
     pub fn cluster_id(&self) -> Uuid {
         self.inner.cluster_id
     }
 
-    /// The same broker as a shard's own port has it: partitions and groups that another shard owns
-    /// are refused with NOT_LEADER_OR_FOLLOWER and NOT_COORDINATOR, and what is listed is this
-    /// shard's. Metadata and administrative changes are the process's all the same.
+    /// Returns a handle for the shard's own port. It rejects partitions and groups of other shards with
+    /// NOT_LEADER_OR_FOLLOWER and NOT_COORDINATOR, and listings cover this shard only. Metadata and administrative
+    /// changes still apply to the whole process.
     pub fn direct(&self) -> Self {
         Self {
             inner: Rc::clone(&self.inner),
@@ -192,30 +192,30 @@ impl Broker {
         }
     }
 
-    /// The shard that owns a partition of that topic.
+    /// Returns the shard that owns a partition of `topic`.
     pub fn owner(&self, topic: &Topic, partition: i32) -> ShardId {
         self.inner.owner(TopicPartition::new(topic.id, partition))
     }
 
-    /// The shard that coordinates a group; none while there are no coordinators: see
-    /// [`Broker::ensure_group_coordinators`].
+    /// Returns the shard that coordinates a group, or `None` until `__consumer_offsets` exists (see
+    /// [`Broker::ensure_group_coordinators`]).
     pub fn coordinator(&self, group: &str) -> Option<ShardId> {
         let found = coordinator::coordinator_of::<Groups>(&self.inner, group).ok();
         found.map(|(_, shard)| shard)
     }
 
-    /// The leader epoch of a partition.
+    /// Returns the leader epoch of a partition.
     pub fn leader_epoch(&self, topic: &Topic, partition: i32) -> i32 {
         self.inner.leader_epoch(topic, partition)
     }
 
-    /// A produce without batches yet.
+    /// Creates an empty produce operation, to which the caller adds batches.
     #[inline]
     pub fn produce(&self, terms: ProduceTerms) -> Produce {
         Produce::new(&self.inner, self.reach, terms)
     }
 
-    /// A produce of these batches, each with its topic and partition, after its ordered stage.
+    /// Creates a produce operation from `batches` and submits it, which fixes its order relative to later requests.
     pub async fn submit_produce(
         &self,
         terms: ProduceTerms,
@@ -231,16 +231,16 @@ impl Broker {
         produce
     }
 
-    /// Fetches; parks until there is enough, the wait ends, or a partition has an error. Dropping
-    /// the future forgets the fetch. Versions without sessions (below 7) have session 0 and
+    /// Handles a fetch. Waits until enough bytes are available, the maximum wait elapses or a partition has an error.
+    /// Dropping the future cancels the fetch. For versions without fetch sessions (below 7), pass session ID 0 and
     /// epoch -1.
     pub async fn fetch(&self, request: FetchRequest) -> FetchOutcome {
         self.fetch_within(request, &|| false).await.0
     }
 
-    /// As [`Broker::fetch`], with the reply memory that the records hold: to be kept until the
-    /// last of them is gone. `lags` says whether the reader has yet to take what was sent to it
-    /// before; it is asked when memory is.
+    /// Like [`Broker::fetch`], but also returns the response memory reserved for the records, which the caller must
+    /// hold until the records are dropped. `lags` is called when memory is reserved and reports whether the client has
+    /// yet to read earlier responses.
     pub async fn fetch_within(
         &self,
         request: FetchRequest,
@@ -249,25 +249,25 @@ impl Broker {
         fetch::fetch(&self.inner, self.reach, request, lags).await
     }
 
-    /// Bounds what fetched records may hold on this shard, and a sixteenth of it fetch sessions; to be said
-    /// before the first fetch.
+    /// Sets this shard's memory limit for fetched records; fetch sessions are limited to a sixteenth of it. Must be
+    /// called before the first fetch.
     pub fn bound_replies(&self, bytes_max: u64) -> ReplyMemory {
         self.inner.fetches.bound(bytes_max);
         self.inner.fetches.memory()
     }
 
-    /// Bounds what the groups of this shard may hold; to be said before the first is asked for.
+    /// Sets the memory limit of this shard's coordinators. Must be called before the first coordinator request.
     pub fn bound_coordinators(&self, bytes_max: u64) {
         self.inner.coordinator_memory.bound(bytes_max);
     }
 
-    /// What the groups of this shard hold, about.
+    /// Returns the approximate memory used by this shard's coordinators, in bytes.
     pub fn coordinator_bytes(&self) -> u64 {
         self.inner.coordinator_memory.bytes()
     }
 
-    /// Creates topics: durable and known to all shards when it answers. A name that the request
-    /// has twice gets one outcome.
+    /// Creates topics. Returns once they are durable and known to all shards. A name that is repeated in the request
+    /// gets one result.
     pub async fn create_topics(
         &self,
         topics: Vec<CreateTopic>,
@@ -277,7 +277,7 @@ impl Broker {
         admin::create_topics(&self.inner, topics, validate_only, timeout).await
     }
 
-    /// Changes overrides. A resource that the request has twice gets one outcome.
+    /// Changes configuration overrides. A resource that is repeated in the request gets one result.
     pub async fn alter_configs(
         &self,
         changes: Vec<ConfigChange>,
@@ -286,25 +286,24 @@ impl Broker {
         admin::alter_configs(&self.inner, changes, validate_only).await
     }
 
-    /// A producer id that nobody had before.
+    /// Allocates a producer ID that has never been used.
     pub async fn fresh_producer_id(&self) -> Result<i64, BrokerError> {
         fresh_producer_id(&self.inner).await
     }
 
-    /// Sees to it that there are coordinators of groups: the topic that they keep their groups in
-    /// is made if it is not there.
+    /// Creates `__consumer_offsets` if it does not exist, which starts the group coordinators.
     pub async fn ensure_group_coordinators(&self) -> Result<(), BrokerError> {
         coordinator::ensure(&self.inner, Groups::TOPIC).await
     }
 
-    /// What went through the partitions of this shard.
+    /// Returns statistics for each partition of this shard.
     pub fn partition_figures(&self) -> Vec<PartitionFigures> {
         let all = self.inner.partitions.borrow().all();
         all.iter().map(|partition| partition.figures()).collect()
     }
 
-    /// Takes no more appends and ends parked fetches. The shard's storage is shut down afterwards,
-    /// when every shard's broker has stopped, by whoever started it.
+    /// Stops accepting appends and completes delayed fetches. The caller shuts down the shard's storage afterwards,
+    /// once the brokers of all shards have stopped.
     pub async fn shutdown(&self) {
         self.inner.is_stopping.set(true);
         self.inner.stopping.notify_all();
@@ -315,7 +314,7 @@ impl Broker {
         }
     }
 
-    /// Panics if what must hold does not. The simulator calls it after each step.
+    /// Panics if an invariant is violated. The simulator calls it after each step.
     pub fn check_invariants(&self) {
         let inner = &self.inner;
         inner.image.borrow().check_invariants();
@@ -324,13 +323,13 @@ impl Broker {
         assert_eq!(
             bytes,
             inner.coordinator_memory.bytes(),
-            "memory of coordinators"
+            "coordinator memory accounting is inconsistent"
         );
         for partition in inner.partitions.borrow().all() {
             assert_eq!(
                 inner.owner(partition.tp()),
                 inner.shard,
-                "a partition is open at its owner only"
+                "partition is open on a shard that does not own it"
             );
             partition.check_invariants();
         }
@@ -365,7 +364,7 @@ impl Inner {
         i32::try_from(epoch).unwrap_or(i32::MAX)
     }
 
-    /// Removes what that set watches.
+    /// Unregisters the watch set `set` from the given partitions.
     pub(crate) fn unwatch(&self, set: u64, tps: &[TopicPartition]) {
         let partitions = self.partitions.borrow();
         for partition in tps.iter().filter_map(|tp| partitions.find(*tp).ok()) {

@@ -1,13 +1,12 @@
-//! The bytes of what the broker stores (metadata, producer snapshots): little-endian numbers, text and lists with a length before them.
-//!
-//! Decoding trusts nothing: a length is checked against what remains before anything is taken.
+//! Binary encoding of metadata and producer snapshots: little-endian integers, and length-prefixed strings and lists.
+//! The decoder checks every length against the remaining input before using it.
 
 use crate::BrokerError;
 use bytes::{BufMut, Bytes, BytesMut};
 use std::collections::BTreeMap;
 use uuid::Uuid;
 
-/// Puts values one after the other.
+/// Appends values to a buffer.
 #[derive(Default)]
 pub(crate) struct Encoder {
     bytes: BytesMut,
@@ -38,10 +37,10 @@ impl Encoder {
         self.bytes.put_slice(value.as_bytes());
     }
 
-    /// How many elements follow.
+    /// Writes the element count of a list.
     pub(crate) fn count(&mut self, count: usize) {
         self.bytes
-            .put_u32_le(u32::try_from(count).expect("lists are bounded far below"));
+            .put_u32_le(u32::try_from(count).expect("list length fits in u32"));
     }
 
     pub(crate) fn bytes(&mut self, bytes: &[u8]) {
@@ -66,7 +65,7 @@ impl Encoder {
     }
 }
 
-/// Takes values one after the other.
+/// Reads values from a byte slice.
 pub(crate) struct Decoder<'a> {
     rest: &'a [u8],
 }
@@ -79,7 +78,7 @@ impl<'a> Decoder<'a> {
     fn take(&mut self, count: usize) -> Result<&'a [u8], BrokerError> {
         let Some((taken, rest)) = self.rest.split_at_checked(count) else {
             return Err(BrokerError::StoredMetadata(format!(
-                "{count} bytes are expected where {} are left",
+                "expected {count} bytes, but only {} remain",
                 self.rest.len()
             )));
         };
@@ -91,7 +90,7 @@ impl<'a> Decoder<'a> {
         Ok(self
             .take(N)?
             .try_into()
-            .expect("exactly so many were taken"))
+            .expect("slice has N bytes"))
     }
 
     pub(crate) fn u8(&mut self) -> Result<u8, BrokerError> {
@@ -122,12 +121,13 @@ impl<'a> Decoder<'a> {
         Ok(Uuid::from_bytes(self.array()?))
     }
 
-    /// How many elements follow, each of which takes at least `element_bytes_min`.
+    /// Reads the element count of a list, checking that the input can hold that many elements of at least
+    /// `element_bytes_min` bytes.
     pub(crate) fn count(&mut self, element_bytes_min: usize) -> Result<usize, BrokerError> {
         let count = u32::from_le_bytes(self.array()?) as usize;
         if count > self.rest.len() / element_bytes_min.max(1) {
             return Err(BrokerError::StoredMetadata(format!(
-                "{count} elements cannot be in {} bytes",
+                "{count} elements do not fit in the remaining {} bytes",
                 self.rest.len()
             )));
         }
@@ -153,13 +153,13 @@ impl<'a> Decoder<'a> {
         Ok(map)
     }
 
-    /// Nothing may be left.
+    /// Fails if any input is left.
     pub(crate) fn finish(self) -> Result<(), BrokerError> {
         if self.rest.is_empty() {
             Ok(())
         } else {
             Err(BrokerError::StoredMetadata(format!(
-                "{} bytes too many",
+                "{} unexpected trailing bytes",
                 self.rest.len()
             )))
         }

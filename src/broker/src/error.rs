@@ -1,4 +1,4 @@
-//! What can go wrong here, with its facts, and what Kafka calls it.
+//! The broker's error type and its mapping to Kafka error codes.
 
 use crate::error_code as code;
 use crate::metadata::SecurityRefusal;
@@ -7,59 +7,58 @@ use tailwater_storage::{ReadError, StorageError};
 use tailwater_transaction::TransactionError;
 use uuid::Uuid;
 
-/// Why a request, or a part of one, was refused or failed.
+/// The reason why a request, or a part of one, was rejected or failed.
 ///
-/// `Display` gives the sentence that goes into an answer's `error_message`, in Kafka's words where
-/// Kafka has a sentence for it.
+/// `Display` gives the response's `error_message`, using Kafka's wording where Kafka has one.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BrokerError {
-    /// No topic of this name, or no such partition.
+    /// The topic name or partition does not exist.
     #[error("This server does not host this topic-partition.")]
     UnknownTopicOrPartition,
-    /// No topic of this id.
+    /// The topic ID does not exist.
     #[error("This server does not host this topic ID.")]
     UnknownTopicId,
-    /// The topic of this id is gone, and another has its name.
+    /// The topic with this ID was deleted, and another topic now has its name.
     #[error("The log's topic ID did not match the topic ID in the request.")]
     InconsistentTopicId,
-    /// No topic of this name, where Kafka's sentence has the name.
+    /// The topic does not exist. Used where Kafka's message includes the name.
     #[error("The topic '{0}' does not exist.")]
     NoSuchTopic(String),
-    /// A name that Kafka's rules refuse; the sentence says which rule.
+    /// The topic name is invalid; the message says which rule it breaks.
     #[error("{0}")]
     InvalidTopic(String),
-    /// The name is taken.
+    /// A topic with this name already exists.
     #[error("Topic '{0}' already exists.")]
     TopicAlreadyExists(String),
-    /// A number of partitions that cannot be; the sentence says why.
+    /// The partition count is invalid; the message says why.
     #[error("{0}")]
     InvalidPartitions(String),
-    /// A replication factor that one broker cannot give; the sentence says which.
+    /// The replication factor is invalid or needs more than one broker.
     #[error("{0}")]
     InvalidReplicationFactor(String),
-    /// A manual assignment that cannot be followed; the sentence says why.
+    /// The manual replica assignment is invalid or unsupported; the message says why.
     #[error("{0}")]
     InvalidReplicaAssignment(String),
-    /// A configuration that is refused; the sentence names it.
+    /// A configuration key or value is invalid; the message names it.
     #[error("{0}")]
     InvalidConfig(String),
-    /// The request contradicts itself; the sentence says how.
+    /// The request is malformed or inconsistent; the message says how.
     #[error("{0}")]
     InvalidRequest(String),
-    /// A bound of this broker; the sentence names it.
+    /// The request exceeds a limit of this broker; the message names it.
     #[error("{0}")]
     PolicyViolation(String),
-    /// A change of a topic that copies another.
+    /// The request would modify a shadow topic, which is a read-only mirror of a topic in another cluster.
     #[error(
-        "Topic {topic} is a shadow of the cluster at {of}: write there, or end the copying with `tailwater shadow promote {topic}`."
+        "Topic {topic} is a shadow of the cluster at {of}: write there, or stop mirroring with `tailwater shadow promote {topic}`."
     )]
     Shadowed {
-        /// Its name.
+        /// The topic's name.
         topic: Arc<str>,
-        /// Its source's brokers.
+        /// The source cluster's bootstrap servers.
         of: Arc<str>,
     },
-    /// The API is known, this use of it is not.
+    /// The API is known, but this version or use of it is unsupported.
     #[error("{0}")]
     UnsupportedVersion(String),
     /// `delete.topic.enable` is false.
@@ -86,17 +85,17 @@ pub enum BrokerError {
         /// The partition's epoch.
         current: i32,
     },
-    /// The offset is outside of what the partition holds.
+    /// The offset is outside the partition's log.
     #[error("The requested offset is not within the range of offsets maintained by the server.")]
     OffsetOutOfRange {
-        /// The offset asked for.
+        /// The requested offset.
         offset: i64,
-        /// The log's first offset.
+        /// The log start offset.
         log_start: i64,
-        /// The end of what may be asked for.
+        /// The highest offset that may be requested.
         end: i64,
     },
-    /// A batch's CRC or framing is wrong; the sentence says where.
+    /// A batch's CRC or framing is invalid; the message says where.
     #[error("{0}")]
     CorruptMessage(String),
     /// A batch is larger than `max.message.bytes`.
@@ -113,22 +112,22 @@ pub enum BrokerError {
         /// The topic's `max.message.bytes`.
         limit: usize,
     },
-    /// A batch is larger than what the log can take; the sentence says how much that is.
+    /// A batch is larger than storage can hold; the message gives the limit.
     #[error("{0}")]
     BatchTooLarge(String),
-    /// Timestamps outside of what the topic allows; the sentence of the whole batch.
+    /// A batch has timestamps outside the range that the topic allows.
     #[error("{0}")]
     InvalidTimestamp(String),
-    /// A batch or record breaks the format's rules; the sentence says which.
+    /// A batch or record violates the record format; the message says how.
     #[error("{0}")]
     InvalidRecord(String),
-    /// The message format does not support what was asked.
+    /// The message format does not support the requested operation.
     #[error("{0}")]
     UnsupportedForMessageFormat(String),
-    /// A codec that is unknown, or not allowed here.
+    /// The compression codec is unknown or not allowed in this request.
     #[error("{0}")]
     UnsupportedCompressionType(String),
-    /// `acks` is none of -1, 0 and 1.
+    /// `acks` is not -1, 0 or 1.
     #[error("Produce request specified an invalid value for required acks.")]
     InvalidRequiredAcks {
         /// The value given.
@@ -139,7 +138,7 @@ pub enum BrokerError {
         "Out of order sequence number for producer {producer_id} at offset {offset} in partition {partition}: {got} (incoming seq. number), {last} (current end sequence number)"
     )]
     OutOfOrderSequence {
-        /// The producer.
+        /// The producer ID.
         producer_id: i64,
         /// The offset that the batch would have had.
         offset: i64,
@@ -155,7 +154,7 @@ pub enum BrokerError {
         "Epoch of producer {producer_id} at offset {offset} in {partition} is {got}, which is smaller than the last seen epoch {current}"
     )]
     InvalidProducerEpoch {
-        /// The producer.
+        /// The producer ID.
         producer_id: i64,
         /// The offset that the batch would have had.
         offset: i64,
@@ -163,62 +162,63 @@ pub enum BrokerError {
         partition: String,
         /// The batch's epoch.
         got: i16,
-        /// The epoch known.
+        /// The producer's current epoch.
         current: i16,
     },
-    /// A batch that does not fit the producer's transaction.
+    /// The batch is not valid in the current state of the producer's transaction.
     #[error("{0}")]
     InvalidTxnState(String),
-    /// What the transaction coordinator refused.
+    /// An error from the transaction coordinator.
     #[error("{0}")]
     Transaction(TransactionError),
-    /// The same of a produce, whose clients know this one: another producer has the transactional id.
+    /// Another producer has taken over the transactional ID. Reported as INVALID_PRODUCER_EPOCH, which is the code that
+    /// clients handle in a Produce response.
     #[error("{}", TransactionError::ProducerFenced)]
     FencedByCoordinator,
-    /// The coordinator cannot say now whether a batch belongs to a transaction: its client asks again.
+    /// The coordinator cannot currently verify that the partition is in the transaction. The client retries.
     #[error(
         "Unable to verify the partition has been added to the transaction. Underlying error: {0}"
     )]
     NotVerified(TransactionError),
-    /// The end of a transaction by a coordinator that is none any more.
-    #[error("The coordinator's epoch is {got}, and {current} is known")]
+    /// A transaction marker came from a coordinator with a stale epoch.
+    #[error("Coordinator epoch {got} is older than the current coordinator epoch {current}.")]
     TransactionCoordinatorFenced {
-        /// The marker's.
+        /// The marker's coordinator epoch.
         got: i32,
-        /// The one known.
+        /// The latest known coordinator epoch.
         current: i32,
     },
-    /// A transactional batch of a request without a transactional id.
+    /// The request has a transactional batch but no transactional ID.
     #[error("Transactional Id authorization failed.")]
     NoTransactionalId,
-    /// Whoever asks may not use the topic, whether there is one or not.
+    /// The principal is not authorized for the topic, whether or not it exists.
     #[error("Topic authorization failed.")]
     TopicDenied,
-    /// Whoever asks may not do that with the cluster.
+    /// The principal is not authorized for this cluster operation.
     #[error("Cluster authorization failed.")]
     ClusterDenied,
-    /// A change of users or their rights that is refused.
+    /// A change to ACLs, credentials, quotas or delegation tokens was rejected.
     #[error(transparent)]
     Security(#[from] SecurityRefusal),
-    /// The request's own timeout ended first.
+    /// The request's timeout elapsed.
     #[error("The request timed out.")]
     RequestTimedOut,
-    /// The partition's log is out of service; the sentence says why.
+    /// The partition is offline, or a disk operation failed.
     #[error("Disk error when trying to access log file on the disk.")]
     Storage {
-        /// What storage said.
+        /// The storage error, for logs.
         detail: String,
     },
-    /// The broker or the shard asked is going down.
+    /// The broker or the target shard is shutting down.
     #[error("The server is shutting down.")]
     ShuttingDown,
-    /// The session id is not in the cache.
+    /// The fetch session ID is not in the cache.
     #[error("The fetch session ID was not found.")]
     FetchSessionIdNotFound {
         /// The id given.
         id: i32,
     },
-    /// The session is at another epoch.
+    /// The request's fetch session epoch is not the expected one.
     #[error("The fetch session epoch is invalid.")]
     InvalidFetchSessionEpoch {
         /// The epoch given.
@@ -226,25 +226,25 @@ pub enum BrokerError {
         /// The epoch expected.
         expected: i32,
     },
-    /// The session was made with names and is used with ids, or the other way round.
+    /// The fetch session was created with topic names and used with topic IDs, or vice versa.
     #[error("The fetch session encountered inconsistent topic ID usage.")]
     FetchSessionTopicId,
-    /// A bug, or data that should have been impossible.
+    /// An internal error: a bug, or data that should be impossible.
     #[error("The server experienced an unexpected error when processing the request.")]
     Unexpected {
-        /// For the log, never for the client.
+        /// Details for the log; never sent to the client.
         detail: String,
     },
-    /// A part of the data directory cannot be understood; ends a start.
+    /// Stored metadata cannot be decoded. This aborts startup.
     #[error("the stored metadata cannot be read: {0}")]
     StoredMetadata(String),
-    /// A topic with this id was to be there.
+    /// A topic that was expected to exist is not in the metadata.
     #[error("topic {0} is not in the metadata")]
     TopicGone(Uuid),
 }
 
 impl BrokerError {
-    /// What the log says of it: the sentence for clients names no file.
+    /// Returns the message for logs. Unlike the message for clients, it includes storage details such as file names.
     pub fn in_full(&self) -> String {
         match self {
             Self::Storage { detail } => detail.clone(),
@@ -252,7 +252,7 @@ impl BrokerError {
         }
     }
 
-    /// Kafka's code for it. Exhaustive on purpose: a new variant has to choose.
+    /// Returns the Kafka error code. The match is exhaustive so that every new variant must be mapped.
     pub fn code(&self) -> i16 {
         match self {
             Self::UnknownTopicOrPartition | Self::NoSuchTopic(_) | Self::TopicGone(_) => {
@@ -302,7 +302,7 @@ impl BrokerError {
     }
 }
 
-/// Kafka's code of a result: [`code::NONE`] for `Ok`.
+/// Returns the Kafka error code of a result: [`code::NONE`] for `Ok`.
 pub fn code_of<T>(result: &Result<T, BrokerError>) -> i16 {
     match result {
         Ok(_) => code::NONE,
@@ -310,7 +310,7 @@ pub fn code_of<T>(result: &Result<T, BrokerError>) -> i16 {
     }
 }
 
-/// What a client is told when storage refuses.
+/// Maps a storage error to the error that clients see.
 impl From<StorageError> for BrokerError {
     fn from(error: StorageError) -> Self {
         match error {
@@ -342,7 +342,7 @@ impl From<StorageError> for BrokerError {
     }
 }
 
-/// What a client is told when a log cannot be read.
+/// Maps a log read error to the error that clients see.
 impl From<ReadError> for BrokerError {
     fn from(error: ReadError) -> Self {
         match error {

@@ -1,5 +1,5 @@
-//! Groups on the runtime of coordinators: their topic, their messages between shards, and the check of offsets
-//! that come late.
+//! Binds the group coordinator to the broker: its internal topic, its cross-shard messages, and the rejection of offset
+//! commits that arrive after their transaction has ended.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::messages::{ShardReply, ShardRequest};
 use crate::metadata::OFFSETS_TOPIC;
 use crate::partition::Partition;
 
-/// What a coordinator of groups answers.
+/// A group coordinator's reply or error.
 pub(crate) type GroupAnswer = Result<Reply, GroupError>;
 
 impl Hosted for Groups {
@@ -100,9 +100,9 @@ impl Broker {
         Ok(ask_one::<Groups>(&self.inner, self.reach, &group, request).await?)
     }
 
-    /// Asks the coordinator of a group what may wait for other members: a join or a sync.
-    /// `taken` is called as soon as the coordinator has the request: what it keeps counts there then.
-    /// Dropping the future forgets it.
+    /// Sends a request that may wait for other group members (JoinGroup, SyncGroup). Calls `taken` as soon as the
+    /// coordinator has received it, after which its memory is charged to the coordinator. Dropping the future cancels
+    /// the request.
     pub async fn ask_group_and_wait(
         &self,
         group: &str,
@@ -114,13 +114,13 @@ impl Broker {
         answer.map_err(Trouble::into)
     }
 
-    /// The groups of all coordinators; of this shard's only if it answers for itself alone.
+    /// Lists the groups of all coordinators, or only this shard's on a [`Broker::direct`] handle.
     pub async fn list_groups(&self, filters: ListGroups) -> Result<Vec<Listed>, GroupError> {
         let (broker, reach) = (&self.inner, self.reach);
         let replies = ask_all::<Groups>(broker, reach, Request::List(filters)).await?;
         let listed = replies.into_iter().map(|reply| match reply {
             Reply::Listed(listed) => listed,
-            other => unreachable!("the reply belongs to the request: {other:?}"),
+            other => unreachable!("unexpected reply to ListGroups: {other:?}"),
         });
         Ok(listed.flatten().collect())
     }

@@ -1,13 +1,13 @@
-//! The broker: partitions, producers, topics and their configurations, fetches.
+//! The broker: partitions, producer state, topics and their configuration, and fetches.
 //!
-//! Owns what Kafka's rules say about produce, fetch, offsets and metadata, on top of the logs of
-//! `storage` and the shards' mesh. It never names the wire protocol: requests come in and outcomes
-//! go out as plain data, in the order of the request, and every refusal is a [`BrokerError`] that
-//! knows Kafka's code and sentence for itself. Gateways for other protocols call this crate too.
+//! Implements Kafka's semantics for produce, fetch, offsets and metadata on top of the `storage` logs and the
+//! cross-shard mesh. It is independent of the wire protocol, so gateways for other protocols can use it too: requests
+//! and results are plain data, results are in request order, and every failure is a [`BrokerError`] with a Kafka error
+//! code and message.
 //!
-//! One [`Broker`] lives on each shard. Any of them answers any request: what another shard owns is
-//! asked of it with one message a request. With shard-direct routing a shard is a broker of its own to
-//! clients, and [`Broker::direct`] answers for that shard alone.
+//! Each shard has one [`Broker`], and any of them can handle any request: work for another shard's partitions is
+//! forwarded in one message per request and shard. With shard-direct routing, clients see each shard as a separate
+//! broker, and [`Broker::direct`] serves that shard only.
 
 mod admin;
 mod broker;
@@ -46,5 +46,5 @@ pub use partition::{Back, HighWatermark, LastStableOffset, PartitionFigures};
 pub use response_budget::ResponseBudget;
 pub use shadow::Replica;
 
-/// A list that nearly always has one item, which then needs no allocation.
+/// A list that usually has one item and then needs no allocation.
 pub type Parts<T> = smallvec::SmallVec<[T; 1]>;

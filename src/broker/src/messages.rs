@@ -1,4 +1,4 @@
-//! What brokers of different shards ask each other: one message a request and owner.
+//! Messages between the brokers of different shards: one per client request and owning shard.
 
 use crate::coordinator::{Answered, Ask};
 use crate::fetch::{FetchOutcome, FetchRequest, ReadOutcome, ReadRequest};
@@ -15,45 +15,45 @@ use tailwater_storage::TopicPartition;
 use tailwater_transaction::Transactions;
 use uuid::Uuid;
 
-/// A request of one shard's broker to another's. The server only makes the mesh that carries it.
+/// A request from one shard's broker to another's. Public only so that the server can create the mesh.
 #[derive(Debug)]
-#[allow(private_interfaces, reason = "only this crate makes and reads them")]
+#[allow(private_interfaces, reason = "only this crate constructs and matches the variants")]
 pub enum ShardRequest {
-    /// Append batches; answered as `acks` says.
+    /// Appends batches; the reply is sent when `acks` is satisfied.
     Append(Box<Share>),
-    /// Read partitions, and watch them first if asked to.
+    /// Reads partitions, first registering any requested watches.
     Read(Box<ReadRequest>),
-    /// Watch these partitions no more; the number is that of the set of watches.
+    /// Unregisters the watch set with this ID from these partitions.
     Unwatch(u64, Vec<TopicPartition>),
-    /// A fetch whose session lives on the shard asked.
+    /// A fetch whose session is on the receiving shard.
     Fetch(Box<FetchRequest>),
-    /// Look up offsets.
+    /// Looks up offsets.
     ListOffsets(Isolation, Vec<(TopicPartition, OffsetQuery)>),
-    /// Look up where epochs end.
+    /// Looks up the end offsets of leader epochs.
     EpochEnds(Vec<(TopicPartition, EpochQuery)>),
-    /// Move log starts up.
+    /// Advances log start offsets.
     DeleteRecords(Vec<(TopicPartition, i64)>),
-    /// How many bytes partitions hold.
+    /// Returns the sizes of partitions in bytes.
     LogSizes(Vec<TopicPartition>),
-    /// Ask coordinators of groups.
+    /// A message for group coordinators.
     Groups(Box<Ask<Groups>>),
-    /// Ask coordinators of transactions.
+    /// A message for transaction coordinators.
     Transactions(Box<Ask<Transactions>>),
-    /// End a transaction in partitions.
+    /// Writes transaction markers to partitions.
     EndTransaction(Box<Ending>),
-    /// The producers of partitions.
+    /// Describes the active producers of partitions.
     Producers(Vec<TopicPartition>, ResponseBudget),
-    /// Make the partitions of a shadow that is being promoted ready for producers.
+    /// Prepares the partitions of a shadow topic that is being promoted to accept producers.
     HandOver(Uuid),
-    /// Of shard 0 only: decide over metadata.
+    /// A request for the controller; sent to shard 0 only.
     Control(ControllerRequest),
-    /// Of shard 0 only, by it: here is the metadata of now.
+    /// A metadata update; sent by shard 0 only.
     Publish(Arc<Publication>),
 }
 
 impl ShardRequest {
-    /// Whether it asks, for a client, for what the other shard owns: records, offsets, sizes or
-    /// groups. What only follows from such a request, and all about metadata, is not.
+    /// Returns whether this forwards a client request for another shard's records, offsets, sizes or coordinators.
+    /// Follow-up messages and metadata messages do not count.
     pub(crate) fn is_of_client(&self) -> bool {
         match self {
             Self::Append(_)
@@ -77,36 +77,35 @@ impl ShardRequest {
 
 /// The reply to a [`ShardRequest`].
 #[derive(Debug)]
-#[allow(private_interfaces, reason = "only this crate makes and reads them")]
+#[allow(private_interfaces, reason = "only this crate constructs and matches the variants")]
 pub enum ShardReply {
-    /// To `Append`: an outcome for each part, and when.
+    /// The reply to `Append`: each partition's result, with timings.
     Appended(Box<Share>),
-    /// To `Read`: an outcome for each part.
+    /// The reply to `Read`: each partition's result.
     Read(Vec<ReadOutcome>),
-    /// To `Fetch`.
-    /// And how long it took there.
+    /// The reply to `Fetch`, with the time that it took on the session's shard.
     Fetched(Box<FetchOutcome>, Duration),
-    /// To `ListOffsets`.
+    /// The reply to `ListOffsets`.
     Offsets(Vec<Result<OffsetFound, BrokerError>>),
-    /// To `EpochEnds`.
+    /// The reply to `EpochEnds`.
     EpochEnds(Vec<Result<EpochEnd, BrokerError>>),
-    /// To `DeleteRecords`.
+    /// The reply to `DeleteRecords`.
     LowWatermarks(Vec<Result<i64, BrokerError>>),
-    /// To `LogSizes`; -1 for a partition that is not here.
+    /// The reply to `LogSizes`; -1 for a partition that is not on the shard.
     LogSizes(Vec<i64>),
-    /// To `Groups`.
+    /// The reply to `Groups`.
     Groups(Box<Answered<Groups>>),
-    /// To `Transactions`.
+    /// The reply to `Transactions`.
     Transactions(Box<Answered<Transactions>>),
-    /// To `EndTransaction`: an outcome for each partition.
+    /// The reply to `EndTransaction`: each partition's result.
     TransactionEnded(Vec<Result<(), BrokerError>>),
-    /// To `Producers`: those of each partition.
+    /// The reply to `Producers`: each partition's producers.
     Producers(Vec<Result<Vec<ActiveProducer>, BrokerError>>),
-    /// To `HandOver`: of each partition of the shard, with its index.
+    /// The reply to `HandOver`: the index and state of each partition on the shard.
     HandedOver(Result<Vec<(i32, Handover)>, BrokerError>),
-    /// To `Control`.
+    /// The reply to `Control`.
     Controlled(Box<ControllerReply>),
-    /// To `Publish` and `Unwatch`.
+    /// The reply to `Publish` and `Unwatch`.
     Done,
     /// The shard's broker has stopped.
     Gone,

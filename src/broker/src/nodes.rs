@@ -1,16 +1,16 @@
-//! The brokers that clients are told of: the process as one, or each of its shards as one.
+//! The broker IDs advertised to clients: one for the process, or one per shard.
 //!
-//! Owns which ids there are. Where a broker is, only the server knows.
+//! Only the IDs are defined here. The server knows the addresses.
 
 use tailwater_shards::ShardId;
 
-/// How many ids each process has for its shards: more than it may have shards.
+/// The size of each process's range of shard broker IDs. It exceeds the maximum shard count.
 pub const SHARD_IDS: i32 = 1000;
 
-/// Configurations that a shard's broker has otherwise than the process: name and value.
+/// The configuration names and values in which a shard's broker differs from the process.
 pub type ShardConfigs = Vec<(String, String)>;
 
-/// The brokers that clients are told of.
+/// The set of brokers advertised to clients.
 #[derive(Clone, Debug)]
 pub struct Nodes {
     node_id: i32,
@@ -19,7 +19,7 @@ pub struct Nodes {
 }
 
 impl Nodes {
-    /// The process is one broker, whatever shard has what.
+    /// Advertises the process as a single broker.
     pub fn one(node_id: i32) -> Self {
         Self {
             node_id,
@@ -27,27 +27,27 @@ impl Nodes {
         }
     }
 
-    /// Each shard is a broker of its own, with ids from `node_id` times [`SHARD_IDS`] on.
+    /// Advertises each shard as a broker, with IDs starting at `node_id` times [`SHARD_IDS`].
     pub fn each_shard(node_id: i32, shards: Vec<ShardConfigs>) -> Self {
         assert!(!shards.is_empty(), "a process has shards");
         let nodes = Self { node_id, shards };
-        assert!(nodes.last_id().is_some(), "the ids were checked");
+        assert!(nodes.last_id().is_some(), "shard broker IDs are out of range");
         nodes
     }
 
-    /// The largest id, if it is one.
+    /// Returns the highest shard broker ID, or `None` if it is out of range.
     fn last_id(&self) -> Option<i32> {
         let last = self.shards.len().saturating_sub(1);
         let last = i32::try_from(last).ok().filter(|last| *last < SHARD_IDS)?;
         self.node_id.checked_mul(SHARD_IDS)?.checked_add(last)
     }
 
-    /// Whether each shard is a broker of its own.
+    /// Returns whether each shard is advertised as a separate broker.
     pub fn are_shards(&self) -> bool {
         !self.shards.is_empty()
     }
 
-    /// The id of the broker that a shard is, or is part of.
+    /// Returns the broker ID under which `shard` is advertised.
     pub fn id(&self, shard: ShardId) -> i32 {
         if self.are_shards() {
             assert!(usize::from(shard.0) < self.shards.len(), "no such shard");
@@ -57,19 +57,19 @@ impl Nodes {
         }
     }
 
-    /// Whether a broker of that id is one of these.
+    /// Returns whether `id` is one of the advertised broker IDs.
     pub fn has(&self, id: i32) -> bool {
         let first = self.id(ShardId(0));
         let last = self.last_id().filter(|_| self.are_shards());
         (first..=last.unwrap_or(first)).contains(&id)
     }
 
-    /// How many there are.
+    /// Returns the number of advertised brokers.
     pub fn count(&self) -> usize {
         self.shards.len().max(1)
     }
 
-    /// The ids in words.
+    /// Formats the range of broker IDs for error messages.
     pub(crate) fn named(&self) -> String {
         let first = self.id(ShardId(0));
         match self.last_id().filter(|_| self.count() > 1) {
@@ -78,7 +78,7 @@ impl Nodes {
         }
     }
 
-    /// What the configurations of that broker say otherwise than the process's.
+    /// Returns the configuration values in which broker `id` differs from the process.
     pub(crate) fn configs(&self, id: i32) -> &[(String, String)] {
         let index = id.checked_sub(self.id(ShardId(0)));
         let index = index.and_then(|index| usize::try_from(index).ok());

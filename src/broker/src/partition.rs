@@ -1,13 +1,13 @@
-//! A partition: a log with what the broker knows on top of it.
+//! A partition: a log plus the broker's state for it.
 //!
-//! Owns the high watermark, the last stable offset, the producers' states and who waits for new
-//! records. It must not know sessions, connections or other partitions.
+//! Owns the high watermark, the last stable offset, the producer state and the watchers that wait for new records. It
+//! must not depend on sessions, connections or other partitions.
 //!
-//! What is acknowledged and what is visible are decided by [`acknowledged`] and [`visible`] alone:
-//! the only places that replication will have to change.
+//! Only [`acknowledged`] and [`visible`] decide when records are acknowledged and become visible, so replication has to
+//! change only those.
 //!
-//! Invariants: log start <= last stable offset <= high watermark <= appended end; the high
-//! watermark falls only by a truncation.
+//! Invariants: log start offset <= last stable offset <= high watermark <= log end offset. Only truncation lowers the
+//! high watermark.
 
 mod follower;
 
@@ -32,39 +32,38 @@ use tailwater_storage::{
     Ticket, TopicPartition, WrittenEnd,
 };
 
-/// Below this offset records are visible to consumers. Only a truncation lowers it, and without `write.caching`
-/// nothing below it can be taken back by a power cut.
+/// The offset below which records are visible to consumers. Only truncation lowers it. Without `write.caching`, records
+/// below it survive a power loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HighWatermark(pub i64);
 
-/// Below this offset no transaction is open, and each has ended visibly: the high watermark, if none is.
+/// The offset below which every transaction has a visible marker. Equals the high watermark if no transaction is open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LastStableOffset(pub i64);
 
-/// How much of an acknowledgement a producer wants.
+/// The acknowledgement level of an append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Acks {
-    /// 0: none.
+    /// acks=0.
     None,
-    /// 1.
+    /// acks=1.
     Leader,
-    /// -1.
+    /// acks=all (-1).
     All,
-    /// What the broker writes for itself, and for transactions: a power cut is survived whatever the topic
-    /// promises to producers.
+    /// Internal and transactional writes, which must survive a power loss regardless of the topic's configuration.
     Durable,
 }
 
-/// Which end of the log has to pass a record.
+/// The durability level that a record must reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum End {
-    /// It survives the process.
+    /// Written to the WAL: survives a process crash.
     Written,
-    /// It survives a power cut.
+    /// Fsynced: survives a power loss.
     Durable,
 }
 
-/// The ends of a log at one moment.
+/// A log's end offset at each durability level.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Ends {
     pub(crate) appended: AppendedEnd,
@@ -72,14 +71,14 @@ pub(crate) struct Ends {
     pub(crate) durable: DurableEnd,
 }
 
-/// The end that has to pass a batch before it is acknowledged; `None`: nothing is awaited.
+/// Returns the durability level that a batch must reach before it is acknowledged, or `None` if there is no wait.
 ///
-/// | acks | without `write.caching` | with it |
+/// | acks | without `write.caching` | with `write.caching` |
 /// |---|---|---|
-/// | 0 | nothing | nothing |
+/// | 0 | none | none |
 /// | 1 | written | written |
 /// | all | durable | written |
-/// | the broker's own, and in a transaction | durable | durable |
+/// | internal or transactional | durable | durable |
 pub(crate) fn acknowledged(acks: Acks, write_caching: bool) -> Option<End> {
     match (acks, write_caching) {
         (Acks::None, _) => None,
@@ -88,16 +87,16 @@ pub(crate) fn acknowledged(acks: Acks, write_caching: bool) -> Option<End> {
     }
 }
 
-/// What consumers may see: never more than acks=all would promise.
+/// Computes the high watermark: consumers never see more than acks=all would acknowledge.
 pub(crate) fn visible(ends: Ends, write_caching: bool) -> HighWatermark {
     match acknowledged(Acks::All, write_caching) {
         Some(End::Written) => HighWatermark(ends.written.0),
         Some(End::Durable) => HighWatermark(ends.durable.0),
-        None => unreachable!("acks=all awaits an end"),
+        None => unreachable!("acks=all always has a durability level"),
     }
 }
 
-/// The ends as they are, unless a bug is planted.
+/// Mutation testing hook: returns `ends` unchanged unless a mutant is enabled.
 fn twisted(ends: Ends) -> Ends {
     let end = planted::twist(Planted::HighWatermarkFollowsWritten, ends.durable.0, |_| {
         ends.written.0
@@ -111,41 +110,41 @@ fn twisted(ends: Ends) -> Ends {
     }
 }
 
-/// Someone who waits for the high watermark, the log start or the partition's end to come.
+/// A fetch that waits for the high watermark or log start offset to advance, or for the partition to close.
 struct Watcher {
-    /// Which set of waits it belongs to: see [`Partition::watch`].
+    /// The watch set ID; see [`Partition::watch`].
     set: u64,
     marker: Marker,
 }
 
-/// What went through a partition, for operators.
+/// A partition's size and traffic statistics, for the admin API.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PartitionFigures {
-    /// Kafka's spelling: `topic-partition`.
+    /// The name in Kafka's form, `topic-partition`.
     pub name: String,
-    /// The offset of the next record.
+    /// The log end offset.
     pub end: i64,
-    /// Bytes that it holds.
+    /// The log's size in bytes.
     pub size: u64,
-    /// Bytes that were appended since the start.
+    /// Bytes appended since startup.
     pub appended: u64,
-    /// Bytes that were read since the start.
+    /// Bytes read since startup.
     pub read: u64,
 }
 
-/// Whether anything may be appended or read.
+/// The partition's state, which decides whether it accepts appends and reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Service {
     Open,
-    /// Its log goes back: readers ask again.
+    /// The log is being truncated; reads get a retriable error.
     Truncating,
-    /// Its topic was deleted.
+    /// The topic was deleted.
     Deleted,
-    /// The broker stops.
+    /// The broker is shutting down.
     Stopping,
 }
 
-/// Below this many watchers nobody looks for dead ones.
+/// The minimum watcher count at which dead watchers are swept.
 const WATCHERS_SWEEP_MIN: usize = 8;
 
 /// A partition on the shard that owns it.
@@ -153,27 +152,27 @@ pub(crate) struct Partition {
     tp: TopicPartition,
     log: Log,
     topic: RefCell<Arc<Topic>>,
-    /// Of its topic: what the broker writes itself is never taken back.
+    /// Whether the topic uses `write.caching`. Always false for internal and shadow topics.
     write_caching: Cell<bool>,
     high_watermark: Cell<HighWatermark>,
     last_stable_offset: Cell<LastStableOffset>,
-    /// The log start that watchers know of.
+    /// The log start offset that was last signalled to watchers.
     log_start_seen: Cell<i64>,
-    /// Bytes that were appended, and read, since the start.
+    /// Bytes appended and bytes read since startup.
     bytes: (Cell<u64>, Cell<u64>),
-    /// Batches above the high watermark: end offset and bytes. As many as the log holds in flight.
+    /// The end offset and size of each batch above the high watermark. Bounded by the log's in-flight limit.
     in_flight: RefCell<VecDeque<(i64, usize)>>,
     producers: RefCell<ProducerStates>,
     watchers: RefCell<Vec<Watcher>>,
-    /// Made when another shard first watches. Notices are posted only while a reader holds the bulletin.
+    /// The tail snapshot, created when another shard first watches. It is updated only while a fetch holds a reference.
     bulletin: OnceCell<Arc<Bulletin>>,
-    /// The number of watchers at which dead ones are looked for again.
+    /// The watcher count at which dead watchers are swept next.
     sweep_at: Cell<usize>,
     service: Cell<Service>,
 }
 
 impl Partition {
-    /// Takes over a log that was just opened.
+    /// Creates the partition for a newly opened log and recovers its producer state.
     pub(crate) fn open(log: Log, topic: Arc<Topic>, now_ms: i64) -> Result<Rc<Self>, BrokerError> {
         let tp = log.topic_partition();
         let mut recovered = log.recovered_producers();
@@ -222,7 +221,7 @@ impl Partition {
         &self.log
     }
 
-    /// Kafka's spelling: `topic-partition`.
+    /// Returns the name in Kafka's form, `topic-partition`.
     pub(crate) fn name(&self) -> String {
         format!("{}-{}", self.topic.borrow().name, self.tp.partition)
     }
@@ -243,26 +242,26 @@ impl Partition {
         self.last_stable_offset.get()
     }
 
-    /// The first offset of the oldest open transaction; the log's end if none is open.
+    /// Returns the first offset of the oldest open transaction, or the log end offset if none is open.
     pub(crate) fn first_open(&self) -> i64 {
         let first = self.producers.borrow().first_open();
         first.unwrap_or_else(|| self.log.appended_end().0)
     }
 
-    /// Takes note of the producer of a batch that the broker itself has appended for one.
+    /// Updates the producer state for a batch that the broker appended on a producer's behalf.
     pub(crate) fn note_producer(&self, header: &BatchHeader, base_offset: i64) {
         let never = i64::MAX;
         let mut producers = self.producers.borrow_mut();
         producers.append(header, base_offset, wall_clock_ms(), never);
     }
 
-    /// Whether a transaction may still have more here: it has not ended, and its producer is the latest.
+    /// Returns whether the transaction may still append here: it has not ended, and its producer is not fenced.
     pub(crate) fn may_extend(&self, producer_id: i64, epoch: i16, token: u64) -> bool {
         let producers = self.producers.borrow();
         producers.may_extend(producer_id, epoch, token)
     }
 
-    /// Appends the end of a producer's transaction; the offset after it. Nothing else is awaited.
+    /// Appends a transaction marker without waiting for durability. Returns the offset after it.
     pub(crate) fn end_transaction(
         &self,
         end: &TransactionEnd,
@@ -272,7 +271,7 @@ impl Partition {
         self.check_in_service()?;
         self.producers.borrow().check_end(end, version)?;
         let batch = end.marker.batch(end.producer_id, end.epoch, now_ms);
-        let header = BatchHeader::parse(&batch).expect("it was just built");
+        let header = BatchHeader::parse(&batch).expect("newly built batch is valid");
         let bytes = batch.len();
         let appended = self.log.append(batch, &header, Sync::Durable, now_ms)?;
         let offset = appended.base_offset;
@@ -296,8 +295,8 @@ impl Partition {
         }
     }
 
-    /// What has yet to happen before everything below `offset` may be acknowledged: a commit, and how far
-    /// it has to come.
+    /// Returns the WAL batch and durability level to wait for before the records below `offset` can be acknowledged, or
+    /// `None` if they already can.
     pub(crate) fn owes(&self, acks: Acks, offset: i64) -> Option<(Ticket, End)> {
         let end = acknowledged(acks, self.write_caching())?;
         let passed = match end {
@@ -308,10 +307,10 @@ impl Partition {
             return None;
         }
         let ticket = self.log.ticket_of(offset - 1);
-        Some((ticket.expect("what is not durable is in a commit"), end))
+        Some((ticket.expect("a non-durable offset belongs to an in-flight WAL batch"), end))
     }
 
-    /// Says why nothing can be done with it, if so.
+    /// Fails if the partition is truncating, deleted, shutting down or offline.
     pub(crate) fn check_in_service(&self) -> Result<(), BrokerError> {
         match self.service.get() {
             Service::Open => {}
@@ -324,7 +323,7 @@ impl Partition {
         })
     }
 
-    /// Compares the caller's leader epoch (-1: it knows none) with ours.
+    /// Checks the client's leader epoch against the partition's. A negative epoch skips the check.
     pub(crate) fn check_epoch(&self, got: i32) -> Result<(), BrokerError> {
         let current = self.log.leader_epoch();
         if got < 0 || got == current {
@@ -336,19 +335,18 @@ impl Partition {
         }
     }
 
-    /// Counts a batch just appended, whose bytes become visible once the high watermark has
-    /// passed its end.
+    /// Records a newly appended batch. Its bytes count as visible once the high watermark reaches `end_offset`.
     pub(crate) fn appended(&self, end_offset: i64, bytes: usize) {
         self.bytes.0.set(self.bytes.0.get() + bytes as u64);
         self.in_flight.borrow_mut().push_back((end_offset, bytes));
     }
 
-    /// So many bytes are on their way to a reader.
+    /// Counts `bytes` as read.
     pub(crate) fn was_read(&self, bytes: usize) {
         self.bytes.1.set(self.bytes.1.get() + bytes as u64);
     }
 
-    /// What went through it.
+    /// Returns the partition's statistics.
     pub(crate) fn figures(&self) -> PartitionFigures {
         let posted = |bulletin: &Arc<Bulletin>| bulletin.read_bytes.load(Ordering::Relaxed);
         PartitionFigures {
@@ -360,9 +358,9 @@ impl Partition {
         }
     }
 
-    /// Takes over changed configurations. `config` is the topic's [`log_config`].
+    /// Applies a changed topic configuration. `config` is the topic's [`log_config`].
     pub(crate) fn configure(&self, topic: Arc<Topic>, config: Rc<LogConfig>) {
-        assert_eq!(topic.id, self.tp.topic, "a partition stays with its topic");
+        assert_eq!(topic.id, self.tp.topic, "a partition's topic ID cannot change");
         self.log.configure(config);
         self.write_caching.set(is_write_cached(&topic));
         self.topic.replace(topic);
@@ -371,8 +369,8 @@ impl Partition {
         self.advance();
     }
 
-    /// Adds a watcher. `set` is the set of waits that the marker is of: in a standing one, a
-    /// partition is watched once, so what it had before is replaced.
+    /// Adds a watcher for watch set `set`. A fetch session (`standing`) watches a partition only once, so its previous
+    /// watcher is replaced.
     pub(crate) fn watch(&self, set: u64, marker: Marker, standing: bool) {
         let mut watchers = self.watchers.borrow_mut();
         if standing {
@@ -385,31 +383,31 @@ impl Partition {
         watchers.push(Watcher { set, marker });
     }
 
-    /// For a watcher on another shard. Its first notice comes with the next change.
+    /// Returns the tail snapshot for a fetch on another shard. It is first published at the next change.
     pub(crate) fn bulletin(&self) -> Arc<Bulletin> {
         Arc::clone(self.bulletin.get_or_init(Arc::default))
     }
 
-    /// Readers on other shards ask here until the high watermark moves.
+    /// Invalidates the tail snapshot, so that other shards send their reads here until the high watermark advances.
     pub(crate) fn take_notice_down(&self) {
         if let Some(bulletin) = self.bulletin.get() {
             bulletin.take_down();
         }
     }
 
-    /// Removes what that set watches.
+    /// Removes the watchers of watch set `set`.
     pub(crate) fn unwatch(&self, set: u64) {
         self.watchers
             .borrow_mut()
             .retain(|watcher| watcher.set != set && !watcher.marker.is_dead());
     }
 
-    /// Its topic was deleted: nothing is appended or read from here on, and who waits is told.
+    /// Closes the partition because its topic was deleted, and wakes its watchers.
     pub(crate) fn delete(&self) {
         self.end_service(Service::Deleted);
     }
 
-    /// The broker stops: nothing is appended or read from here on, and who waits is told.
+    /// Closes the partition at shutdown and wakes its watchers.
     pub(crate) fn stop(&self) {
         self.end_service(Service::Stopping);
     }
@@ -422,7 +420,7 @@ impl Partition {
         }
     }
 
-    /// Looks where the log is now: moves the high watermark and tells who waits for it.
+    /// Recomputes the high watermark and last stable offset from the log, and signals watchers of any change.
     pub(crate) fn advance(&self) {
         if self.service.get() != Service::Open {
             return;
@@ -452,7 +450,8 @@ impl Partition {
         }
     }
 
-    /// The high watermark has moved from `before`, making `bytes` visible, or the log start has moved.
+    /// Signals watchers that the high watermark advanced from `before`, making `bytes` visible, or that the log start
+    /// offset advanced.
     fn tell_fetches(&self, before: i64, bytes: u64) {
         if planted::is(Planted::FetchNotWoken) && bytes > 0 {
             return;
@@ -465,7 +464,7 @@ impl Partition {
         self.mark_all(|marker| marker.mark(bytes));
     }
 
-    /// The bytes that have become visible since the last time.
+    /// Returns the bytes that became visible since the last call.
     fn take_visible(&self, high_watermark: HighWatermark) -> u64 {
         let mut in_flight = self.in_flight.borrow_mut();
         let mut bytes = 0;
@@ -484,7 +483,7 @@ impl Partition {
         }
     }
 
-    /// Panics if what must hold does not.
+    /// Panics if an invariant is violated.
     pub(crate) fn check_invariants(&self) {
         let ends = self.ends();
         assert!(
@@ -499,7 +498,7 @@ impl Partition {
         );
         assert!(
             self.high_watermark().0 <= ends.appended.0,
-            "{}: high watermark <= appended end",
+            "{}: high watermark <= log end offset",
             self.tp
         );
         assert!(
@@ -529,7 +528,7 @@ fn is_write_cached(topic: &Topic) -> bool {
     topic.config.write_caching && !topic.is_internal() && topic.shadow().is_none()
 }
 
-/// A partition as its log sees it. The log may outlive it.
+/// The log's callbacks into its partition. The reference is weak, because the log may outlive the partition.
 struct Observer(Weak<Partition>);
 
 impl LogObserver for Observer {
@@ -550,32 +549,32 @@ impl LogObserver for Observer {
         Some(self.0.upgrade()?.producers.borrow().last_batches())
     }
 
-    /// Nothing is cleaned once the partition is gone.
+    /// Returns 0 once the partition is dropped, which stops compaction.
     fn stable_end(&self) -> i64 {
         let partition = self.0.upgrade();
         partition.map_or(0, |partition| partition.last_stable_offset().0)
     }
 }
 
-/// What storage has to know of a topic's configuration.
+/// Converts a topic's configuration to the storage configuration of its logs.
 pub(crate) fn log_config(topic: &Topic) -> LogConfig {
     let config = &topic.config;
     LogConfig {
-        segment_bytes: u64::try_from(config.segment_bytes).expect("its least value is positive"),
+        segment_bytes: u64::try_from(config.segment_bytes).expect("config minimum is positive"),
         segment_ms: config.segment_ms,
-        // A shadow's log start is its source's.
+        // Retention is disabled for a shadow topic, whose log start offset follows the source.
         delete: config.delete && topic.shadow().is_none(),
         compact: config.compact.then(|| compaction(config)),
         retention_ms: config.retention_ms,
         retention_bytes: config.retention_bytes,
-        flush_ms: u64::try_from(config.flush_ms).expect("its least value is 0"),
-        flush_bytes: u64::try_from(config.flush_bytes).expect("its least value is positive"),
+        flush_ms: u64::try_from(config.flush_ms).expect("config minimum is 0"),
+        flush_bytes: u64::try_from(config.flush_bytes).expect("config minimum is positive"),
     }
 }
 
 fn compaction(config: &TopicConfig) -> Compaction {
     Compaction {
-        // A part of the whole: the table has 0 to 1.
+        // In parts per million; the configured ratio is between 0 and 1.
         dirty_ratio_min: (config.dirty_ratio_min * 1e6).round() as u32,
         delete_retention_ms: config.delete_retention_ms,
         lag_min_ms: config.compaction_lag_min_ms,

@@ -7,14 +7,14 @@ use rustc_hash::FxBuildHasher;
 use std::rc::Rc;
 use tailwater_storage::TopicPartition;
 
-/// The partitions of one shard, by their ids. We make the ids, so a fast hasher will do.
+/// The partitions of one shard, by ID. The broker generates the IDs, so a fast non-cryptographic hasher is safe.
 #[derive(Default)]
 pub(crate) struct PartitionTable {
     partitions: HashMap<TopicPartition, Rc<Partition>, FxBuildHasher>,
 }
 
 impl PartitionTable {
-    /// The partition, if it is owned here and still there.
+    /// Returns the partition if it exists on this shard.
     pub(crate) fn find(&self, tp: TopicPartition) -> Result<Rc<Partition>, BrokerError> {
         self.partitions
             .get(&tp)
@@ -35,7 +35,7 @@ impl PartitionTable {
         self.partitions.remove(&tp)
     }
 
-    /// All of them, in the order of their ids: the same at each run.
+    /// Returns all partitions, sorted by ID for determinism.
     pub(crate) fn all(&self) -> Vec<Rc<Partition>> {
         let mut all: Vec<_> = self.partitions.values().cloned().collect();
         all.sort_unstable_by_key(|partition| partition.tp());

@@ -1,8 +1,7 @@
-//! Producer ids for InitProducerId.
+//! Producer ID allocation for InitProducerId.
 //!
-//! Shard 0 grants blocks of ids, each durable before it is used; a shard gives the ids of its block
-//! one by one. What is left of a block is forgotten at a restart, so no id is given twice in the
-//! life of a data directory.
+//! Shard 0 allocates blocks of IDs, each durable before use, and each shard assigns IDs from its block. The rest of a
+//! block is discarded at restart, so no ID is assigned twice in the life of a data directory.
 
 use crate::BrokerError;
 use crate::broker::Inner;
@@ -11,16 +10,16 @@ use std::cell::Cell;
 use std::rc::Rc;
 use tailwater_shards::sync::Semaphore;
 
-/// What a shard has of its block.
+/// The unused part of a shard's producer ID block.
 pub(crate) struct ProducerIds {
     next: Cell<i64>,
     end: Cell<i64>,
-    /// One asks for a block at a time.
+    /// Allows one block request at a time.
     asking: Semaphore,
 }
 
 impl ProducerIds {
-    /// Without a block: the first use asks for one.
+    /// Creates an empty allocator, which requests a block on first use.
     pub(crate) fn new() -> Self {
         Self {
             next: Cell::new(0),
@@ -38,7 +37,7 @@ impl ProducerIds {
     }
 }
 
-/// A producer id that nobody had before.
+/// Allocates a producer ID that has never been used.
 pub(crate) async fn fresh_producer_id(broker: &Rc<Inner>) -> Result<i64, BrokerError> {
     let ids = &broker.producer_ids;
     loop {

@@ -1,21 +1,21 @@
-//! What a partition knows of the producers that wrote to it, for idempotence.
+//! A partition's producer state, for idempotence.
 //!
-//! For each producer id its epoch and its last five batches, as in Kafka's `ProducerStateEntry`: a
-//! client has at most five batches in flight, so a repeated one is among them. Rules (Kafka 4.3's
-//! `ProducerAppendInfo`): a producer that is not known may begin with any sequence; a higher epoch
-//! begins at 0; within an epoch a batch follows the one before, and after `i32::MAX` comes 0.
+//! Like Kafka's `ProducerStateEntry`, it keeps each producer's epoch and last five batches: a client has at most five
+//! in flight, so any retried batch is among them. The rules are those of Kafka 4.3's `ProducerAppendInfo`: an unknown
+//! producer may start at any sequence, a higher epoch starts at 0, and within an epoch sequences are consecutive,
+//! wrapping from `i32::MAX` to 0.
 //!
-//! One rule is ours: a producer that is not known, and of whom a batch was refused for a reason
-//! that passes (no room within the request's timeout, a full disk), begins with that batch. What it
-//! had sent behind it would else be taken first, and the batch could never follow.
+//! Tailwater adds one rule: if an unknown producer's batch is rejected with a transient error (WAL full until the
+//! timeout, or disk full), the producer must start with that batch. Otherwise a later in-flight batch would be accepted
+//! first, and the retry would be out of order forever.
 //!
-//! Transactions (KIP-98, KIP-890): a producer's first transactional batch opens one here, a marker ends it. See
-//! [`transactions`].
+//! Transactions (KIP-98, KIP-890): a producer's first transactional batch opens one in the partition, and a marker ends
+//! it. See [`transactions`].
 //!
-//! Bounds: a producer is forgotten `producer.id.expiration.ms` after its last append, and the
-//! longest idle ones are when there are [`PRODUCERS_MAX`]; but never one whose transaction is open. A forgotten
-//! producer is then one that is not known: its next batch is accepted, but a repeat of an old one is not noticed.
-//! Of refused beginnings the last [`REFUSED_MAX`] are remembered, in memory only: a start ends the connections.
+//! Limits: a producer expires `producer.id.expiration.ms` after its last append, and the longest idle producers are
+//! evicted at [`PRODUCERS_MAX`], but never one with an open transaction. An evicted producer is unknown again: its next
+//! batch is accepted, but a duplicate of an old one is not detected. The last [`REFUSED_MAX`] rejected first batches
+//! are tracked in memory only, because a restart closes all connections anyway.
 
 mod replay;
 mod transactions;
@@ -34,25 +34,25 @@ use transactions::{LastEnd, Transactions};
 pub use transactions::ActiveProducer;
 pub(crate) use transactions::TransactionEnd;
 
-/// The most producers that one partition remembers.
+/// The most producers that one partition tracks.
 pub(crate) const PRODUCERS_MAX: usize = 8192;
-/// At the bound this part of all producers, the longest idle ones, is forgotten at once.
+/// At the limit, this fraction of the producers (as a divisor) is evicted at once, longest idle first.
 const EVICTED_PART: usize = 8;
-/// Below this many producers nobody looks for expired ones.
+/// The minimum producer count at which expired producers are swept.
 const SWEEP_MIN: usize = 64;
-/// How many batches of a producer are remembered.
+/// The number of batches tracked per producer.
 const BATCHES_MAX: usize = 5;
-/// The most unknown producers whose refused beginning one partition remembers; beyond, the oldest
-/// is forgotten, and that producer may begin with any sequence again.
+/// The most rejected first batches that one partition tracks. Beyond that the oldest is dropped, and its producer may
+/// start at any sequence again.
 const REFUSED_MAX: usize = 64;
-/// The format of snapshots.
+/// The current snapshot format version.
 const VERSION: u8 = 2;
-/// That of before there were transactions.
+/// The snapshot format version without transactions.
 const VERSION_PLAIN: u8 = 1;
-/// A producer without batches in a snapshot.
+/// The minimum encoded size of a producer in a snapshot.
 const ENTRY_BYTES_MIN: usize = 8 + 2 + 8 + 1;
 
-/// A batch that was appended.
+/// The sequences and offsets of an appended batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Appended {
     base_sequence: i32,
@@ -64,16 +64,16 @@ struct Appended {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Producer {
     epoch: i16,
-    /// When it appended last, by the broker's clock.
+    /// The time of the producer's last append, by the broker's clock.
     last_used_ms: i64,
-    /// The oldest first, at most [`BATCHES_MAX`]; none if the last transaction ended with a new epoch.
+    /// The last batches, oldest first; at most [`BATCHES_MAX`]. Empty if the last transaction marker bumped the epoch.
     batches: Vec<Appended>,
-    /// The first offset of its open transaction.
+    /// The first offset of the producer's open transaction.
     open_from: Option<i64>,
     last_end: LastEnd,
 }
 
-/// Where a producer that is not known has to begin.
+/// An unknown producer's rejected first batch, with which it must start.
 #[derive(Clone, Copy, Debug)]
 struct Refused {
     id: i64,
@@ -81,16 +81,16 @@ struct Refused {
     base_sequence: i32,
 }
 
-/// What to do with an idempotent batch.
+/// The result of checking an idempotent batch's sequence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// Append it.
+    /// The batch is new and must be appended.
     New,
-    /// It is there already.
+    /// The batch is already in the log.
     Duplicate {
-        /// Where its first record went.
+        /// The original batch's first offset.
         base_offset: i64,
-        /// Where its last record went.
+        /// The original batch's last offset.
         last_offset: i64,
     },
 }
@@ -99,16 +99,16 @@ pub(crate) enum Verdict {
 #[derive(Debug, Default)]
 pub(crate) struct ProducerStates {
     producers: HashMap<i64, Producer, FxBuildHasher>,
-    /// The oldest first.
+    /// Rejected first batches, oldest first.
     refused: VecDeque<Refused>,
     transactions: Transactions,
-    /// The number of producers at which expired ones are looked for again.
+    /// The producer count at which expired producers are swept next.
     sweep_at: usize,
 }
 
 impl ProducerStates {
-    /// Judges a batch of an idempotent producer. `partition` and `offset`, where it would go, are
-    /// for the sentence.
+    /// Checks the epoch and sequence of an idempotent batch. `partition` and `offset` (the log end offset) are only
+    /// used in error messages.
     pub(crate) fn check(
         &mut self,
         header: &BatchHeader,
@@ -192,7 +192,7 @@ impl ProducerStates {
         }
     }
 
-    /// Takes note of a batch that was not appended and will be sent again.
+    /// Records a batch that was rejected with a transient error and will be retried.
     pub(crate) fn refused(&mut self, header: &BatchHeader) {
         let id = header.producer_id;
         let is_known = self.producers.contains_key(&id);
@@ -210,7 +210,7 @@ impl ProducerStates {
         });
     }
 
-    /// Takes note of a batch just appended.
+    /// Records a newly appended batch.
     pub(crate) fn append(
         &mut self,
         header: &BatchHeader,
@@ -233,8 +233,8 @@ impl ProducerStates {
         }
     }
 
-    /// The last offset of each producer's last batch, or of the marker that is all there is of it: compaction
-    /// keeps these.
+    /// Returns the last offset of each producer's last batch, or of its marker if it has no batch. Compaction retains
+    /// these.
     pub(crate) fn last_batches(&self) -> BTreeMap<i64, i64> {
         let last = |producer: &Producer| match producer.batches.last() {
             Some(batch) => batch.last_offset,
@@ -246,7 +246,7 @@ impl ProducerStates {
             .collect()
     }
 
-    /// How many producers are remembered.
+    /// Returns the number of tracked producers.
     #[cfg(test)]
     fn len(&self) -> usize {
         self.producers.len()
@@ -254,8 +254,7 @@ impl ProducerStates {
 
     fn remember(&mut self, id: i64, epoch: i16, appended: Appended, now_ms: i64) {
         let producer = self.known(id, epoch, now_ms);
-        // A gap in an epoch is only possible after the producer was forgotten: replay sees both
-        // sides of it.
+        // A sequence gap within an epoch means that the producer expired in between; replay sees both sides of the gap.
         let continues = producer.batches.is_empty()
             || follows(producer.last_sequence(), appended.base_sequence);
         if producer.epoch != epoch || !continues {
@@ -270,7 +269,7 @@ impl ProducerStates {
         producer.last_used_ms = now_ms;
     }
 
-    /// The producer, which is new if nobody has heard of it.
+    /// Returns the producer's state, creating it if necessary.
     fn known(&mut self, id: i64, epoch: i16, now_ms: i64) -> &mut Producer {
         self.producers.entry(id).or_insert_with(|| Producer {
             epoch,
@@ -287,7 +286,7 @@ impl ProducerStates {
         }
     }
 
-    /// Keeps the bound before a producer is added.
+    /// Sweeps expired producers and enforces the limit before producer `id` is added.
     fn make_room(&mut self, id: i64, now_ms: i64, expiration_ms: i64) {
         if self.producers.len() < self.sweep_at.max(SWEEP_MIN) || self.producers.contains_key(&id) {
             return;
@@ -314,7 +313,7 @@ impl ProducerStates {
         self.sweep_at = (self.producers.len() * 2).clamp(SWEEP_MIN, PRODUCERS_MAX);
     }
 
-    /// All of it in bytes, for a checkpoint. The same state gives the same bytes.
+    /// Encodes the state for a checkpoint. The encoding is deterministic.
     pub(crate) fn snapshot(&self) -> Bytes {
         if self.producers.is_empty() {
             return Bytes::new();
@@ -348,7 +347,7 @@ impl ProducerStates {
         let version = from.u8()?;
         if version != VERSION && version != VERSION_PLAIN {
             return Err(BrokerError::StoredMetadata(format!(
-                "format {version} of producers is not known"
+                "unknown producer snapshot version {version}"
             )));
         }
         let mut states = Self::default();
@@ -379,9 +378,9 @@ impl ProducerStates {
         Ok(states)
     }
 
-    /// Panics if what must hold does not.
+    /// Panics if an invariant is violated.
     pub(crate) fn check_invariants(&self, appended_end: i64) {
-        assert!(self.refused.len() <= REFUSED_MAX, "they are bounded");
+        assert!(self.refused.len() <= REFUSED_MAX, "too many rejected first batches are tracked");
         let open = self.transactions.open.len();
         assert!(
             self.producers.len() <= PRODUCERS_MAX + open,
@@ -390,14 +389,14 @@ impl ProducerStates {
         for (id, producer) in &self.producers {
             assert!(
                 !producer.batches.is_empty() || producer.last_end.offset >= 0,
-                "producer {id} has a batch, or an end"
+                "producer {id} has a batch or a transaction marker"
             );
             let open = producer
                 .open_from
                 .map(|first| self.transactions.open.get(&first));
             assert!(
                 open.is_none_or(|of| of == Some(id)),
-                "{id}: it is known by its offset"
+                "producer {id}: open transaction is indexed by its first offset"
             );
             assert!(
                 producer.batches.len() <= BATCHES_MAX,
@@ -406,7 +405,7 @@ impl ProducerStates {
             for pair in producer.batches.windows(2) {
                 assert!(
                     pair[0].last_offset < pair[1].base_offset,
-                    "producer {id}: offsets rise"
+                    "producer {id}: batch offsets increase"
                 );
                 assert!(
                     follows(pair[0].last_sequence, pair[1].base_sequence),
@@ -418,7 +417,7 @@ impl ProducerStates {
                     .batches
                     .iter()
                     .all(|batch| batch.last_offset < appended_end),
-                "producer {id}: all are in the log"
+                "producer {id}: all batches are below the log end offset"
             );
         }
     }
@@ -442,7 +441,7 @@ impl Producer {
     }
 }
 
-/// Whether `next` comes after `last`; the sequences wrap to 0.
+/// Returns whether sequence `next` directly follows `last`, wrapping to 0.
 fn follows(last: i32, next: i32) -> bool {
     i64::from(next) == i64::from(last) + 1 || (next == 0 && last == i32::MAX)
 }

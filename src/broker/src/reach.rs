@@ -1,5 +1,4 @@
-//! How far a request reaches: to every shard, or to the one that has its connection; and the way
-//! to other shards.
+//! Cross-shard request routing.
 
 use crate::broker::Inner;
 use crate::messages::{ShardReply, ShardRequest};
@@ -8,30 +7,30 @@ use std::collections::BTreeMap;
 use tailwater_shards::{Counter, MeshClosed, PendingReply, ShardId, YieldBudget, count};
 use tailwater_storage::TopicPartition;
 
-/// How far requests reach.
+/// The shards that may serve a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reach {
-    /// What other shards own is asked of them.
+    /// Work for other shards is forwarded to them.
     All,
-    /// What other shards own is refused: who asks is to ask them.
+    /// Work for other shards is rejected; the client must connect to them directly.
     Own,
 }
 
 impl Reach {
-    /// Whether what that shard owns is within reach on this one.
+    /// Returns whether this shard may serve work that `owner` owns.
     pub(crate) fn covers(self, broker: &Inner, owner: ShardId) -> bool {
         self == Self::All || owner == broker.shard
     }
 
-    /// As [`Reach::covers`], of a partition.
+    /// Like [`Reach::covers`], for the owner of a partition.
     pub(crate) fn covers_partition(self, broker: &Inner, tp: TopicPartition) -> bool {
         self.covers(broker, broker.owner(tp))
     }
 }
 
 impl Inner {
-    /// Sends to another shard, or asks this one; returns when it is on its way. What clients ask
-    /// of other shards is counted here and nowhere else.
+    /// Sends a request to a shard, possibly this one, and returns once it is queued. This is the only place that counts
+    /// cross-shard client requests.
     pub(crate) async fn send(
         &self,
         to: ShardId,
@@ -43,7 +42,7 @@ impl Inner {
         self.mesh.send(to, request).await
     }
 
-    /// As [`Inner::send`], and awaits the reply.
+    /// Like [`Inner::send`], but also awaits the reply.
     pub(crate) async fn call(
         &self,
         to: ShardId,
@@ -53,8 +52,8 @@ impl Inner {
     }
 }
 
-/// Splits questions by their owners, asks all owners at once, and puts the answers in the questions' order. A
-/// question that has no owner is answered with why; an owner that fails, fails all of its questions.
+/// Groups items by owning shard, queries all shards concurrently, and returns the results in the original order. An
+/// item that could not be routed keeps its error. If a shard fails, all of its items fail.
 pub(crate) async fn ask_owners<Q, A, E: Clone>(
     questions: impl Iterator<Item = Result<(ShardId, Q), E>>,
     ask: impl AsyncFn(ShardId, Vec<Q>) -> Result<Vec<Result<A, E>>, E>,
@@ -81,11 +80,11 @@ pub(crate) async fn ask_owners<Q, A, E: Clone>(
     for (places, share) in places.into_iter().zip(join_all(asked).await) {
         let failed = |error: E| places.iter().map(|_| Err(error.clone())).collect();
         let share = share.unwrap_or_else(failed);
-        assert_eq!(places.len(), share.len(), "an owner answers every question");
+        assert_eq!(places.len(), share.len(), "a shard must return one result per item");
         for (place, answer) in places.into_iter().zip(share) {
             answers[place] = Some(answer);
         }
     }
-    let answer = |answer: Option<_>| answer.expect("every question was asked or refused");
+    let answer = |answer: Option<_>| answer.expect("every item has a result");
     answers.into_iter().map(answer).collect()
 }

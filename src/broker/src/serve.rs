@@ -1,4 +1,4 @@
-//! What this shard's broker answers to the brokers of other shards.
+//! Handles requests from the brokers of other shards.
 
 use crate::Parts;
 use crate::broker::Inner;
@@ -18,8 +18,7 @@ use futures_util::future::{Either, FutureExt, LocalBoxFuture};
 use std::rc::Rc;
 use tailwater_shards::{Answer, ShardId, now};
 
-/// Answers from now on. The handler keeps nothing alive: when the broker is gone, so are its
-/// answers.
+/// Installs the cross-shard request handler. It holds only a weak reference, so it does not keep the broker alive.
 pub(crate) fn serve(broker: &Rc<Inner>) {
     let weak = Rc::downgrade(broker);
     broker
@@ -32,7 +31,7 @@ pub(crate) fn serve(broker: &Rc<Inner>) {
 
 fn answer(broker: &Rc<Inner>, from: ShardId, request: ShardRequest) -> Answer<ShardReply> {
     match request {
-        // What fixes an order is done before this returns, or queues in it.
+        // The append happens, or takes its place in the WAL queue, before this returns, which fixes its order.
         ShardRequest::Append(share) => {
             let appended = share.append(Rc::clone(broker)).map(ShardReply::Appended);
             let mut appended = appended.boxed_local();
@@ -74,7 +73,7 @@ fn answer(broker: &Rc<Inner>, from: ShardId, request: ShardRequest) -> Answer<Sh
     }
 }
 
-/// What coordinators answer, as a message.
+/// Wraps a coordinator response in a cross-shard reply.
 fn coordinators<M: Hosted>(
     answered: Either<Answered<M>, LocalBoxFuture<'static, Answered<M>>>,
     reply: fn(Box<Answered<M>>) -> ShardReply,
@@ -88,7 +87,7 @@ fn coordinators<M: Hosted>(
     }
 }
 
-/// What waits for a disk, or for other shards.
+/// Handles the requests that wait for the disk or for other shards.
 fn answer_later(broker: Rc<Inner>, request: ShardRequest) -> Answer<ShardReply> {
     let reply = async move {
         match request {
@@ -123,7 +122,7 @@ fn answer_later(broker: Rc<Inner>, request: ShardRequest) -> Answer<ShardReply> 
             | ShardRequest::LogSizes(_)
             | ShardRequest::Groups(_)
             | ShardRequest::Transactions(_)
-            | ShardRequest::EndTransaction(_) => unreachable!("answered at once"),
+            | ShardRequest::EndTransaction(_) => unreachable!("request is handled synchronously"),
         }
     };
     Answer::Later(reply.boxed_local())

@@ -1,4 +1,4 @@
-//! What a shard does with new metadata: it opens, configures and stops the partitions that it owns.
+//! Applies metadata updates on a shard: opens, reconfigures and closes the partitions that it owns.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ impl Inner {
                     };
                     self.configure(topic);
                     if let Err(error) = self.open_partitions(topic) {
-                        tracing::error!(topic = %topic.name, %error, "a partition cannot be opened");
+                        tracing::error!(topic = %topic.name, %error, "failed to open partition");
                     }
                 }
                 Change::DeleteTopic { id } => {
@@ -77,7 +77,7 @@ impl Inner {
         }
     }
 
-    /// The partitions of a topic that this shard owns.
+    /// Returns the partitions of `topic` that this shard owns.
     pub(crate) fn own_partitions(&self, topic: &Topic) -> impl Iterator<Item = TopicPartition> {
         let (id, shard, shards) = (topic.id, self.shard, self.shards);
         let all = (0..topic.partitions).map(move |partition| TopicPartition::new(id, partition));
@@ -100,7 +100,7 @@ impl Inner {
         if self.partitions.borrow().contains(tp) {
             return Ok(());
         }
-        // A shadow begins no epoch of its own.
+        // A shadow partition does not start a leader epoch of its own.
         let epoch = match topic.followed() {
             Some(_) => -1,
             None => self.leader_epoch(topic, tp.partition),

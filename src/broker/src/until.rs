@@ -1,8 +1,7 @@
-//! The one wait for an acknowledgement: until positions in this shard's logs are what `acks`
-//! promises.
+//! The single mechanism for awaiting acknowledgement: waits until offsets in this shard's logs satisfy `acks`.
 //!
-//! What that takes is [`Partition::owes`]'s to say, each time anew: a topic may have become durable that
-//! was write-cached, or the other way round. Must not know who waits.
+//! Every poll asks [`Partition::owes`] again, because a topic's `write.caching` may change during the wait. This module
+//! must not depend on its callers.
 
 use crate::BrokerError;
 use crate::broker::Inner;
@@ -16,25 +15,25 @@ use tailwater_shards::planted::{self, Planted};
 use tailwater_shards::{Instant, Sleep, poll_began, sleep_until};
 use tailwater_storage::{CommitTimes, Reached, Ticket};
 
-/// What an answer promises.
+/// A log position that must satisfy `acks` before a response is sent.
 pub(crate) enum Position {
-    /// The records of a partition below this offset.
+    /// A partition's records below this offset.
     Records(Rc<Partition>, i64),
-    /// That a partition starts at this offset or later. Always durably.
+    /// A partition's log start offset being at least this offset. Always awaited until durable.
     LogStart(Rc<Partition>, i64),
-    /// The entries of the metadata below this number. Always durably.
+    /// The metadata log's entries below this index. Always awaited until durable.
     Metadata(u64),
 }
 
 impl Partition {
-    /// Its records below the offset.
+    /// Returns the position that covers this partition's records below `offset`.
     pub(crate) fn position(self: &Rc<Self>, offset: i64) -> Position {
         Position::Records(Rc::clone(self), offset)
     }
 }
 
 impl Position {
-    /// What has yet to happen: a commit, and how far it has to come.
+    /// Returns the WAL batch and durability level still to wait for, or `None` if `acks` is satisfied.
     fn owes(&self, broker: &Inner, acks: Acks) -> Option<(Ticket, End)> {
         let acks = planted::twist(Planted::AckOneBeforeWrite, acks, |acks| match acks {
             Acks::Leader => Acks::None,
@@ -49,29 +48,28 @@ impl Position {
     }
 }
 
-/// Ends when all positions have passed what `acks` promises, or with REQUEST_TIMED_OUT when that is
-/// due.
+/// A future that completes when all positions satisfy `acks`, or fails with REQUEST_TIMED_OUT at the deadline `due`.
 pub(crate) struct Until {
     pub(crate) broker: Rc<Inner>,
     pub(crate) acks: Acks,
     pub(crate) positions: SmallVec<[Position; 1]>,
     pub(crate) due: Option<Instant>,
-    /// The commit that is waited for.
+    /// The WAL batch that is currently awaited.
     waits: Option<(Ticket, End, Reached)>,
-    /// The last one that was.
+    /// The most recently awaited WAL batch.
     last: Option<Ticket>,
     timer: Option<Sleep>,
 }
 
 impl Until {
-    /// Until the position is durable, however long that takes: of what the broker writes itself.
+    /// Waits without a deadline until `position` is durable. Used for the broker's own writes.
     pub(crate) fn durable(broker: &Rc<Inner>, position: Position) -> Self {
         let mut until = Self::new(broker);
         until.positions.push(position);
         until
     }
 
-    /// Without positions yet. They are to be durable, however long that takes.
+    /// Creates a waiter with no positions and no deadline, which requires durability.
     #[inline]
     pub(crate) fn new(broker: &Rc<Inner>) -> Self {
         Self {
@@ -85,12 +83,12 @@ impl Until {
         }
     }
 
-    /// Tells the log that somebody waits, though nobody polls this yet.
+    /// Registers the wait with the WAL before this future is first polled.
     pub(crate) fn tell_log(&mut self) {
         let _known = self.poll_commits(&mut Context::from_waker(Waker::noop()));
     }
 
-    /// When the commit that was waited for last came how far; zeros if none was.
+    /// Returns the timings of the most recently awaited WAL batch, or zeros if there was none.
     pub(crate) fn commit_times(&self) -> CommitTimes {
         let times = |ticket| self.broker.storage.commit_times(ticket);
         self.last.map(times).unwrap_or_default()
@@ -99,7 +97,7 @@ impl Until {
     fn poll_commits(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BrokerError>> {
         loop {
             let owes = |position: &Position| position.owes(&self.broker, self.acks);
-            // Commits come through in their order: the last one covers those before it.
+            // WAL batches complete in order, so waiting for the last one covers the earlier ones.
             let owed = self.positions.iter().filter_map(owes);
             let Some((ticket, end)) = owed.max_by_key(|(ticket, _)| *ticket) else {
                 return Poll::Ready(Ok(()));
@@ -115,7 +113,7 @@ impl Until {
                 self.last = Some(ticket);
             }
             let Some((.., reached)) = &mut self.waits else {
-                unreachable!("it was set just now");
+                unreachable!("the WAL wait was set above");
             };
             match Pin::new(reached).poll(cx) {
                 Poll::Ready(Ok(())) => self.waits = None,

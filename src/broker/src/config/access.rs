@@ -1,4 +1,4 @@
-//! What the configuration says of access: super users, roles, and what nobody has spoken of.
+//! Parses the authorization settings: super users, roles and the default for resources without ACLs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,12 +21,12 @@ fn principal(text: &str) -> Result<String, String> {
     }
 }
 
-/// `User:a;User:b`. A certificate's name has commas in it.
+/// Parses `User:a;User:b`. The separator is a semicolon because certificate names contain commas.
 pub(super) fn principals(text: &str) -> Result<BTreeSet<String>, String> {
     parts(text, ';').map(principal).collect()
 }
 
-/// `NAME=User:a,Group:b;NAME=...`.
+/// Parses `NAME=User:a,Group:b;NAME=...`.
 pub(super) fn roles(text: &str) -> Result<BTreeMap<String, Vec<String>>, String> {
     let role = |text: &str| {
         let (name, members) = text
@@ -39,13 +39,13 @@ pub(super) fn roles(text: &str) -> Result<BTreeMap<String, Vec<String>>, String>
 }
 
 impl BrokerSettings {
-    /// What holds beside the access control lists; none if nobody's access is checked.
+    /// Returns the authorization rules that apply in addition to ACLs, or `None` if no authorizer is configured.
     pub(super) fn access_rules(&self) -> Option<Arc<Rules>> {
         let text = |name| self.value(name).unwrap_or_default();
         if text("authorizer.class.name").is_empty() {
             return None;
         }
-        let checked = "checked when it was set";
+        let checked = "value was validated when it was set";
         Some(Arc::new(Rules {
             super_users: principals(text("super.users")).expect(checked),
             allow_unspoken: text("allow.everyone.if.no.acl.found") == "true",

@@ -1,5 +1,5 @@
-//! Changes of configurations, checked. Pure: what comes out replaces what was set. Only what a
-//! change sets is checked: a value that was allowed when it was set may stay.
+//! Validates configuration changes. The functions are pure and return the new overrides. Only the values that a change
+//! sets are validated, so a value that was valid when it was set may stay.
 
 use super::broker_settings::dynamic_key;
 use super::topic_keys::topic_key;
@@ -7,10 +7,10 @@ use super::{BrokerSettings, ConfigType, TopicConfig};
 use crate::BrokerError;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Values by name, in canonical form.
+/// Configuration values by name, in canonical form.
 pub(crate) type Overrides = BTreeMap<String, String>;
 
-/// Name, operation, value, as IncrementalAlterConfigs has them.
+/// One IncrementalAlterConfigs entry: name, operation, value.
 pub(crate) type Operation = (String, i8, Option<String>);
 
 pub(crate) const SET: i8 = 0;
@@ -18,17 +18,17 @@ pub(crate) const DELETE: i8 = 1;
 const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;
 
-/// How the overrides of a topic or a broker change.
+/// A change to the configuration overrides of a topic or broker.
 #[derive(Clone, Debug)]
 pub enum Alteration {
-    /// AlterConfigs: names and values that replace all that was there.
+    /// AlterConfigs: names and values that replace all existing overrides.
     Replace(Vec<(String, Option<String>)>),
     /// IncrementalAlterConfigs: name, operation (0 set, 1 delete, 2 append, 3 subtract), value.
     Operations(Vec<Operation>),
 }
 
 impl Alteration {
-    /// The names that it speaks of, each with the value that it brings.
+    /// Returns the names in the change, each with its value.
     pub fn values(&self) -> Vec<(&String, &Option<String>)> {
         match self {
             Self::Replace(entries) => entries.iter().map(|(name, value)| (name, value)).collect(),
@@ -36,7 +36,7 @@ impl Alteration {
         }
     }
 
-    /// What a topic has afterwards.
+    /// Returns a topic's overrides after the change.
     pub(crate) fn of_topic(
         &self,
         current: &Overrides,
@@ -53,7 +53,7 @@ impl Alteration {
         }
     }
 
-    /// What the broker has afterwards.
+    /// Returns the broker's dynamic configuration after the change.
     pub(crate) fn of_broker(&self, current: &Overrides) -> Result<Overrides, BrokerError> {
         match self {
             Self::Replace(entries) => broker_values(entries),
@@ -62,7 +62,7 @@ impl Alteration {
     }
 }
 
-/// Checks a whole set of a topic's overrides, as CreateTopics and AlterConfigs bring it.
+/// Validates a complete set of topic overrides from CreateTopics or AlterConfigs.
 pub(crate) fn topic_overrides(
     entries: &[(String, Option<String>)],
     settings: &BrokerSettings,
@@ -85,7 +85,7 @@ pub(crate) fn topic_overrides(
     Ok(overrides)
 }
 
-/// A record cannot be due for compaction before it may be compacted.
+/// Checks that `min.compaction.lag.ms` does not exceed `max.compaction.lag.ms`.
 fn check_lags(overrides: &Overrides, settings: &BrokerSettings) -> Result<(), BrokerError> {
     let [min, max] = ["min.compaction.lag.ms", "max.compaction.lag.ms"];
     if !overrides.contains_key(min) && !overrides.contains_key(max) {
@@ -101,7 +101,7 @@ fn check_lags(overrides: &Overrides, settings: &BrokerSettings) -> Result<(), Br
     Ok(())
 }
 
-/// The names without a value, if there are any.
+/// Returns the comma-separated names that have a null value, if any.
 fn nulls(entries: &[(String, Option<String>)]) -> Option<String> {
     let nulls = entries.iter().filter(|(_, value)| value.is_none());
     let names: Vec<&str> = nulls.map(|(name, _)| name.as_str()).collect();
@@ -120,7 +120,7 @@ pub(crate) fn alter_topic(
         let key = topic_key(name);
         let text = value.as_deref().unwrap_or_default();
         match *operation {
-            // Deleting what is not there, known or not, is no error, as in Kafka.
+            // As in Kafka, deleting a key that is unset or unknown is not an error.
             DELETE => {
                 overrides.remove(name);
             }
@@ -145,7 +145,7 @@ pub(crate) fn alter_topic(
     Ok(overrides)
 }
 
-/// Applies operations to the broker's values set while it runs.
+/// Applies operations to the broker's dynamic configuration.
 fn alter_broker(current: &Overrides, operations: &[Operation]) -> Result<Overrides, BrokerError> {
     check_operations(operations)?;
     let mut values = current.clone();
@@ -169,7 +169,7 @@ fn alter_broker(current: &Overrides, operations: &[Operation]) -> Result<Overrid
     Ok(values)
 }
 
-/// Checks a whole set of the broker's values, as AlterConfigs brings it.
+/// Validates a complete dynamic broker configuration from AlterConfigs.
 fn broker_values(entries: &[(String, Option<String>)]) -> Result<Overrides, BrokerError> {
     let mut values = Overrides::new();
     for (name, value) in entries {
@@ -189,7 +189,7 @@ fn broker_value(name: &str, text: &str) -> Result<String, BrokerError> {
             "Cannot update these configs dynamically: [{name}]"
         )));
     };
-    // Kafka answers a bad value of a broker's key with INVALID_REQUEST, a topic's with INVALID_CONFIG.
+    // Kafka returns INVALID_REQUEST for an invalid broker value and INVALID_CONFIG for an invalid topic value.
     key.parse_stored(text)
         .map_err(|error| BrokerError::InvalidRequest(error.to_string()))
 }
@@ -216,7 +216,7 @@ fn check_operations(operations: &[Operation]) -> Result<(), BrokerError> {
     Ok(())
 }
 
-/// The list after an append or a subtract.
+/// Applies an APPEND or SUBTRACT operation to a list value.
 fn merged_list(
     name: &str,
     kind: Option<ConfigType>,

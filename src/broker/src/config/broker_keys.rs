@@ -1,5 +1,5 @@
-//! The broker's configurations: all of Kafka 4.3's, and the defaults of our own topics' configurations, out
-//! of the tables beside this file.
+//! Registry of broker configuration keys, built from the tables in this directory: all keys of Kafka 4.3, and the
+//! broker defaults of Tailwater's own topic keys.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -12,18 +12,18 @@ use super::topic_keys::TOPIC_KEYS;
 use super::transaction_keys::TRANSACTION_KEYS;
 use crate::BrokerError;
 
-/// A configuration of the broker.
+/// A broker configuration key.
 #[derive(Clone, Copy)]
 pub(super) struct BrokerKey {
-    /// What it is.
+    /// The key's definition.
     pub(super) key: Key,
-    /// It can be changed while the broker runs.
+    /// Whether the key can be changed at run time.
     pub(super) dynamic: bool,
-    /// DescribeConfigs has it. Kafka keeps what is for its own tests to itself.
+    /// Whether DescribeConfigs lists the key. As in Kafka, internal keys are not listed.
     pub(super) listed: bool,
 }
 
-/// One that cannot be changed while the broker runs.
+/// Defines a read-only broker key.
 pub(super) const fn of(key: Key) -> BrokerKey {
     BrokerKey {
         key,
@@ -32,7 +32,7 @@ pub(super) const fn of(key: Key) -> BrokerKey {
     }
 }
 
-/// One that can.
+/// Defines a broker key that can be changed at run time.
 pub(super) const fn dynamic(key: Key) -> BrokerKey {
     let mut key = of(key);
     key.dynamic = true;
@@ -56,13 +56,13 @@ static BROKER_KEYS: LazyLock<BTreeMap<&'static str, BrokerKey>> = LazyLock::new(
     all.map(|key| (key.key.name, key)).collect()
 });
 
-/// All of the broker's keys, in the order of their names.
+/// Returns all broker keys, sorted by name.
 pub(super) fn broker_keys() -> impl Iterator<Item = &'static BrokerKey> {
     BROKER_KEYS.values()
 }
 
-/// The key of that name. What Kafka hands on to a plug-in, whose name its owner chose, has the key of all
-/// these; what it sets for one listener only has that of the setting, if listeners can differ in it.
+/// Looks up a key by name. Free-form plug-in settings share one placeholder key. A name with a listener prefix resolves
+/// to its base key if that key can be set per listener or has no effect.
 pub(super) fn broker_key(name: &str) -> Option<&'static BrokerKey> {
     static OF_PLUGINS: BrokerKey = BrokerKey {
         listed: false,
@@ -81,7 +81,7 @@ pub(super) fn broker_key(name: &str) -> Option<&'static BrokerKey> {
     of_one_listener(name).filter(|key| key.key.effect == Effect::Nothing || differs(key.key.name))
 }
 
-/// Whether listeners can differ in it.
+/// Returns whether the key can be set per listener.
 fn differs(name: &str) -> bool {
     let ours = [
         "ssl.",
@@ -92,15 +92,15 @@ fn differs(name: &str) -> bool {
     ours.iter().any(|prefix| name.starts_with(prefix))
 }
 
-/// `listener.name.NAME.KEY` sets KEY for the listener of that name.
+/// Resolves `listener.name.NAME.KEY` to the key KEY.
 fn of_one_listener(name: &str) -> Option<&'static BrokerKey> {
     let (_listener, of_it) = name.strip_prefix("listener.name.")?.split_once('.')?;
-    // A mechanism of SASL may stand before it, too.
+    // KEY may also be prefixed with a SASL mechanism.
     let of_mechanism = || BROKER_KEYS.get(of_it.split_once('.')?.1);
     BROKER_KEYS.get(of_it).or_else(of_mechanism)
 }
 
-/// What Kafka had until 3.9 and has no more since 4.0; a prefix ends in a point.
+/// Keys that Kafka removed in 4.0. An entry that ends in a dot is a prefix.
 const OF_OLD_KAFKA: &[&str] = &[
     "auto.include.jmx.reporter",
     "broker.id.generation.enable",
@@ -120,16 +120,16 @@ const OF_OLD_KAFKA: &[&str] = &[
     "zookeeper.",
 ];
 
-/// Whether Kafka had a key of that name before 4.0.
+/// Returns whether `name` is a key that Kafka removed in 4.0.
 pub(super) fn is_of_old_kafka(name: &str) -> bool {
     let is = |known: &&str| *known == name || (known.ends_with('.') && name.starts_with(known));
     OF_OLD_KAFKA.iter().any(is)
 }
 
-/// The sentence for a name that no key has, with the nearest one that one has.
+/// Returns the error for an unknown key, suggesting the closest known name.
 pub(super) fn unknown_name(name: &str) -> BrokerError {
     let hint = match of_one_listener(name) {
-        Some(key) => format!(": it holds for all listeners, so set {}", key.key.name),
+        Some(key) => format!(": it cannot be set per listener, so set {}", key.key.name),
         None => nearest(name).map_or_else(String::new, |known| format!(" (did you mean {known}?)")),
     };
     BrokerError::InvalidConfig(format!("Unknown broker config name: {name}{hint}"))

@@ -1,4 +1,4 @@
-//! The broker's own settings: Kafka's broker keys.
+//! The broker's effective settings, resolved from Kafka's broker keys.
 
 use super::ConfigSource;
 use super::broker_keys::{broker_key, broker_keys, is_of_old_kafka, unknown_name};
@@ -13,12 +13,12 @@ use tailwater_group::{Assignor, GroupConfig, MigrationPolicy};
 use tailwater_security::Rules;
 use tailwater_transaction::TransactionConfig;
 
-/// The broker's settings: what the configuration file, the environment and the flags said, and
-/// what was changed while it ran. Immutable once made; a change makes a new one.
+/// The broker's settings: static values from the configuration file, environment and flags, plus dynamic values set at
+/// run time. Immutable; a change creates a new instance.
 #[derive(Clone, Debug, PartialEq)]
 pub struct BrokerSettings {
     statics: BTreeMap<String, String>,
-    /// Set while it ran: for all brokers (resource name "") and for this one.
+    /// Dynamic values: the cluster-wide defaults (resource name "") and, below, this broker's own.
     dynamic_default: BTreeMap<String, String>,
     dynamic_broker: BTreeMap<String, String>,
     /// `auto.create.topics.enable`.
@@ -27,11 +27,11 @@ pub struct BrokerSettings {
     pub delete_topics: bool,
     /// `num.partitions`.
     pub num_partitions: i32,
-    /// `fetch.max.bytes`: no answer to a fetch holds more, but for its first batch.
+    /// `fetch.max.bytes`: the size limit of a Fetch response, which only its first batch may exceed.
     pub fetch_bytes_max: usize,
     /// `max.incremental.fetch.session.cache.slots`, over all shards.
     pub fetch_sessions_max: usize,
-    /// `max.request.partition.size.limit`: of DescribeTopicPartitions.
+    /// `max.request.partition.size.limit`: the page size limit of DescribeTopicPartitions.
     pub described_partitions_max: i32,
     /// `producer.id.expiration.ms`.
     pub producer_id_expiration_ms: i64,
@@ -43,9 +43,9 @@ pub struct BrokerSettings {
     pub connections_max: usize,
     /// `max.connections.per.ip`.
     pub connections_per_ip_max: usize,
-    /// `connections.max.idle.ms`; negative: never.
+    /// `connections.max.idle.ms`; a negative value disables the timeout.
     pub connections_max_idle_ms: i64,
-    /// Super users, roles and the like; none if nobody's access is checked.
+    /// Authorization rules such as super users and roles; `None` if no authorizer is configured.
     pub access: Option<Arc<Rules>>,
     /// `connection.failed.authentication.delay.ms`.
     pub failed_login_delay: Duration,
@@ -55,9 +55,9 @@ pub struct BrokerSettings {
     pub token_times_ms: [i64; 3],
     /// `max.connection.creation.rate`.
     pub connection_rate_max: u32,
-    /// `quota.window.*`: what a client may use at once, in time at its quota.
+    /// `quota.window.*`: a client may burst up to its quota multiplied by this duration.
     pub quota_window: Duration,
-    /// `controller.quota.window.*`: the same of partitions made and deleted.
+    /// `controller.quota.window.*`: the burst window of the quota on partition creations and deletions.
     pub mutation_window: Duration,
     /// `group.*`, `offset.metadata.max.bytes` and `offsets.retention.*`.
     pub groups: GroupConfig,
@@ -66,18 +66,18 @@ pub struct BrokerSettings {
     pub batch_bytes_max: i32,
 }
 
-/// Whose settings a change while running is about.
+/// The scope of a dynamic broker configuration change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BrokerScope {
-    /// All brokers: the resource's name is "".
+    /// The cluster-wide default, whose resource name is "".
     AllBrokers,
-    /// This one.
+    /// This broker only.
     ThisBroker,
 }
 
 impl BrokerSettings {
-    /// Checks Kafka's broker keys. An unknown name, or a value that cannot be kept, is
-    /// `InvalidConfig` with a sentence that names it (and the nearest known name).
+    /// Validates static broker configuration. An unknown name or unsupported value gives `InvalidConfig`, whose message
+    /// names the key (and the closest known name).
     pub fn from_pairs(pairs: &BTreeMap<String, String>) -> Result<Self, BrokerError> {
         let mut statics = BTreeMap::new();
         for (name, raw) in pairs {
@@ -131,45 +131,45 @@ impl BrokerSettings {
         broker_key(name).is_some_and(|key| key.key.effect == Effect::Works)
     }
 
-    /// Whether there is a key of that name.
+    /// Returns whether `name` is a known key.
     pub fn knows(name: &str) -> bool {
         broker_key(name).is_some()
     }
 
-    /// Whether Kafka had a key of that name before 4.0, and has it no more.
+    /// Returns whether `name` is a key that Kafka removed in 4.0.
     pub fn knew(name: &str) -> bool {
         is_of_old_kafka(name)
     }
 
-    /// Whether what is set there is shown to nobody.
+    /// Returns whether the key's value is sensitive and must never be shown.
     pub fn is_secret(name: &str) -> bool {
         broker_key(name).is_some_and(|key| key.key.kind == ConfigType::Password)
     }
 
-    /// The names of all keys.
+    /// Returns the names of all keys.
     pub fn names() -> impl Iterator<Item = &'static str> {
         broker_keys().map(|key| key.key.name)
     }
 
-    /// Name, default and text of every key that does something; a default of `None` is null.
+    /// Returns the name, default (`None` for null) and description of every key that has an effect.
     pub fn documented() -> impl Iterator<Item = (&'static str, Option<&'static str>, &'static str)>
     {
         let works = broker_keys().filter(|key| key.key.effect == Effect::Works);
         works.map(|key| (key.key.name, key.key.default, key.key.doc))
     }
 
-    /// What was set at the start and has no effect, in the order of the names.
+    /// Returns the statically configured keys that have no effect, sorted by name.
     pub fn without_effect(&self) -> impl Iterator<Item = &str> {
         let names = self.statics.keys().map(String::as_str);
         names.filter(|name| broker_key(name).is_some_and(|key| key.key.effect == Effect::Nothing))
     }
 
-    /// The value that holds, in canonical form; `None` is null or an unknown name.
+    /// Returns the effective value in canonical form, or `None` for null or an unknown name.
     pub fn value(&self, name: &str) -> Option<&str> {
         self.sources(name).first().and_then(|(value, _)| *value)
     }
 
-    /// What was set while running.
+    /// Returns the dynamic values of `scope`.
     pub(crate) fn dynamic(&self, scope: BrokerScope) -> &BTreeMap<String, String> {
         match scope {
             BrokerScope::AllBrokers => &self.dynamic_default,
@@ -177,7 +177,7 @@ impl BrokerSettings {
         }
     }
 
-    /// The same settings with other values set while running; all checked before.
+    /// Returns a copy with the dynamic values of `scope` replaced. `values` must already be validated.
     pub(crate) fn with_dynamic(
         &self,
         scope: BrokerScope,
@@ -191,8 +191,8 @@ impl BrokerSettings {
         Self::new(self.statics.clone(), all, this, self.batch_bytes_max)
     }
 
-    /// What a value that was set comes to: a size of batches that storage cannot hold (any more)
-    /// counts as what it can.
+    /// Returns the effective form of a configured value: batch size limits are clamped to the largest batch that
+    /// storage can hold.
     pub(super) fn in_force(&self, key: &Key, value: String) -> String {
         if key.is_over(&value, self.batch_bytes_max) {
             self.batch_bytes_max.to_string()
@@ -201,7 +201,7 @@ impl BrokerSettings {
         }
     }
 
-    /// All places that give a value, the winning one first.
+    /// Returns the value from each configuration source, highest precedence first.
     pub(super) fn sources(&self, name: &str) -> Vec<(Option<&str>, ConfigSource)> {
         let set = [
             (&self.dynamic_broker, ConfigSource::DynamicBroker),
@@ -222,8 +222,8 @@ impl BrokerSettings {
         found
     }
 
-    /// What a topic without an override lives by. Kafka's older spellings in hours and minutes
-    /// count where the one in milliseconds is not set.
+    /// Returns the value of a topic key for topics without an override. Kafka's older keys in hours and minutes apply
+    /// if the key in milliseconds is not set.
     pub(crate) fn topic_value(&self, name: &str) -> Option<String> {
         let key = topic_key(name)?;
         let broker = key.broker.as_ref();
@@ -244,7 +244,7 @@ impl BrokerSettings {
     }
 
     fn in_ms(&self, name: &str, unit: i64) -> Option<i64> {
-        let number: i64 = self.value(name)?.parse().expect("checked when it was set");
+        let number: i64 = self.value(name)?.parse().expect("value was validated when it was set");
         Some(if number < 0 {
             -1
         } else {
@@ -313,7 +313,7 @@ impl BrokerSettings {
         settings
     }
 
-    /// All samples but the one that is being taken, as in Kafka.
+    /// Returns the length of a quota window: all samples except the current one, as in Kafka.
     fn window(&self, name: &str) -> Duration {
         let samples: u32 = self.number(&format!("{name}.num"));
         let seconds: u64 = self.number(&format!("{name}.size.seconds"));
@@ -323,7 +323,7 @@ impl BrokerSettings {
     fn group_config(&self) -> GroupConfig {
         let retention_minutes: i64 = self.number("offsets.retention.minutes");
         let defaults = GroupConfig::default();
-        // Batches of twice as much are written: they and their headers have to fit the log.
+        // A written batch can reach twice this limit, and must fit in the WAL with its headers.
         let batch_bytes_max = u64::try_from(self.batch_bytes_max).unwrap_or(0) / 3;
         GroupConfig {
             batch_bytes_max: defaults.batch_bytes_max.min(batch_bytes_max),
@@ -338,7 +338,7 @@ impl BrokerSettings {
             consumer_migration: self
                 .value("group.consumer.migration.policy")
                 .and_then(MigrationPolicy::by_name)
-                .expect("the table has a policy"),
+                .expect("key has a valid migration policy"),
             offset_metadata_max: self.number("offset.metadata.max.bytes"),
             offsets_retention_ms: retention_minutes * 60_000,
             offsets_retention_check_ms: self.number("offsets.retention.check.interval.ms"),
@@ -346,7 +346,7 @@ impl BrokerSettings {
         }
     }
 
-    /// What coordinators of transactions live by.
+    /// Returns the configuration of the transaction coordinators.
     pub(crate) fn transaction_config(&self) -> TransactionConfig {
         TransactionConfig {
             timeout_max_ms: self.number("transaction.max.timeout.ms"),
@@ -370,10 +370,10 @@ impl BrokerSettings {
         let number: i64 = self
             .value(name)
             .and_then(|value| value.parse().ok())
-            .expect("the table has a number");
+            .expect("key has a numeric value");
         T::try_from(number)
             .ok()
-            .expect("the table's bounds fit the type")
+            .expect("key's valid range fits the type")
     }
 }
 
@@ -383,7 +383,7 @@ impl Default for BrokerSettings {
     }
 }
 
-/// The key, if it can be changed while the broker runs.
+/// Looks up a key that can be changed at run time.
 pub(super) fn dynamic_key(name: &str) -> Option<&'static Key> {
     broker_key(name)
         .filter(|key| key.dynamic)

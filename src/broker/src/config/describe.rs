@@ -1,4 +1,4 @@
-//! Configurations as DescribeConfigs and CreateTopics list them.
+//! Builds the configuration entries of DescribeConfigs and CreateTopics responses.
 
 use super::broker_keys::{broker_key, broker_keys};
 use super::key::Key;
@@ -6,14 +6,14 @@ use super::topic_keys::{TOPIC_KEYS, TopicKey};
 use super::{BrokerScope, BrokerSettings, ConfigEntry, ConfigSource, ConfigType};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What to list.
+/// Options that select which entries and fields to return.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Listing<'a> {
-    /// Only these names; `None` is all.
+    /// The keys to return; `None` means all.
     pub(crate) names: Option<&'a BTreeSet<String>>,
-    /// With the other places a value could be from.
+    /// Whether to include synonyms.
     pub(crate) synonyms: bool,
-    /// With the texts.
+    /// Whether to include descriptions.
     pub(crate) documentation: bool,
 }
 
@@ -23,7 +23,7 @@ impl Listing<'_> {
     }
 }
 
-/// A topic's configurations, in the order of their names.
+/// Returns a topic's configuration entries, sorted by name.
 pub(crate) fn topic_entries(
     settings: &BrokerSettings,
     overrides: &BTreeMap<String, String>,
@@ -66,7 +66,7 @@ fn topic_entry(
     entry(&key.key, value, source, false, synonyms, listing)
 }
 
-/// The broker's configurations: all of this one, or what was set for all brokers.
+/// Returns all entries of this broker, or only the cluster-wide dynamic defaults, depending on `scope`.
 pub(crate) fn broker_entries(
     settings: &BrokerSettings,
     scope: BrokerScope,
@@ -97,7 +97,7 @@ fn broker_entry(
     scope: BrokerScope,
     listing: Listing<'_>,
 ) -> ConfigEntry {
-    let key = broker_key(name).expect("the name is out of the table");
+    let key = broker_key(name).expect("name comes from the key table");
     let mut sources = settings.sources(name);
     if scope == BrokerScope::AllBrokers {
         sources.retain(|(_, source)| *source == ConfigSource::DynamicDefaultBroker);

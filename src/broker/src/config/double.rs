@@ -1,7 +1,7 @@
-//! Numbers with a point as Java writes them, so that DescribeConfigs tells what a Kafka would.
+//! Formats floating-point numbers as Java does, so that DescribeConfigs returns the same strings as Kafka.
 
-/// `0.5`, `1.0E-5`, `1.7976931348623157E308`: always a digit after the point, and an exponent below a
-/// thousandth and from ten million on.
+/// Formats like Java's `Double.toString` (`0.5`, `1.0E-5`): always a fractional digit, and an exponent below 0.001 and
+/// from 10,000,000 up.
 pub(super) fn canonical_double(number: f64) -> String {
     let plain = 1e-3..1e7;
     if number == 0.0 || !number.is_finite() || plain.contains(&number.abs()) {

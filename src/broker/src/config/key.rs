@@ -1,5 +1,4 @@
-//! One configuration: its type, its bounds, and whether it does anything here. The tables of keys take all
-//! that is public here.
+//! Definition and validation of a configuration key. The key tables import everything in this module.
 
 pub(super) use super::ConfigType;
 use super::access;
@@ -16,90 +15,90 @@ pub(super) const LIST: ConfigType = ConfigType::List;
 pub(super) const CLASS: ConfigType = ConfigType::Class;
 pub(super) const PASSWORD: ConfigType = ConfigType::Password;
 
-/// Every value of the type.
+/// Accepts every value of the key's type.
 pub(super) const ANY: Check = Check::Any;
 
-/// What stands for a password, which is not kept: nothing here needs one.
+/// Placeholder stored instead of a password, because no user of the parsed settings needs the real value.
 const HIDDEN: &str = "[hidden]";
 
 /// The longest value that can be stored in metadata, as in Kafka. Static values have no limit.
 const VALUE_BYTES_MAX: usize = i16::MAX as usize;
 
-/// The largest size of a batch: a topic's, and the broker's default for it.
+/// The keys that limit batch size: the topic key and its broker default.
 const BATCH_SIZES: [&str; 2] = ["max.message.bytes", "message.max.bytes"];
 
-/// What is known of a configuration.
+/// The definition of a configuration key.
 #[derive(Clone, Copy)]
 pub(super) struct Key {
-    /// Its name.
+    /// @@delete
     pub(super) name: &'static str,
-    /// The type of its values.
+    /// @@delete
     pub(super) kind: ConfigType,
-    /// `None`: null.
+    /// The default value; `None` means null.
     pub(super) default: Option<&'static str>,
-    /// Which values of that type are allowed.
+    /// The constraint on values.
     pub(super) check: Check,
-    /// Whether it does anything.
+    /// Whether the key is implemented.
     pub(super) effect: Effect,
-    /// Kafka's text, or ours where something is otherwise here.
+    /// The description that DescribeConfigs returns.
     pub(super) doc: &'static str,
 }
 
-/// Which values of a type are allowed.
+/// A constraint on a key's values.
 #[derive(Clone, Copy)]
 pub(super) enum Check {
-    /// All.
+    /// Any value of the type.
     Any,
-    /// From min to max.
+    /// A number from `min` to `max`, inclusive.
     Range {
-        /// The least.
+        /// @@delete
         min: i64,
-        /// The largest.
+        /// @@delete
         max: i64,
     },
-    /// From min to max, or that one.
+    /// A number from `min` to `max`, inclusive, or equal to `or`.
     RangeOr {
-        /// The least.
+        /// @@delete
         min: i64,
-        /// The largest.
+        /// @@delete
         max: i64,
-        /// The other one.
+        /// @@delete
         or: i64,
     },
-    /// From 0 to 1.
+    /// A number from 0 to 1.
     Ratio,
-    /// One of these words.
+    /// One of these strings.
     OneOf(&'static [&'static str]),
-    /// One of these words, in whatever case.
+    /// One of these strings, ignoring case.
     OneOfAnyCase(&'static [&'static str]),
-    /// Any number of these words.
+    /// A list of these strings.
     ListOf(&'static [&'static str]),
     /// `*`, or replicas as PARTITION:BROKER.
     Replicas,
-    /// Principals as TYPE:NAME, with semicolons between them.
+    /// Semicolon-separated principals, each TYPE:NAME.
     Principals,
-    /// Roles as NAME=PRINCIPAL,PRINCIPAL, with semicolons between them.
+    /// Semicolon-separated roles, each NAME=PRINCIPAL,PRINCIPAL.
     Roles,
 }
 
-/// As many or more.
+/// Accepts numbers of at least `min`.
 pub(super) const fn at_least(min: i64) -> Check {
     between(min, i64::MAX)
 }
 
-/// From min to max.
+/// Accepts numbers from `min` to `max`, inclusive.
 pub(super) const fn between(min: i64, max: i64) -> Check {
     Check::Range { min, max }
 }
 
-/// Whether a configuration does anything.
+/// The degree to which Tailwater implements a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
-    /// It does what Kafka says.
+    /// The key is implemented.
     Works,
-    /// It changes nothing here that a client could see: any value is kept and told.
+    /// The key has no client-visible effect. Any valid value is stored and reported.
     Nothing,
-    /// Any value but the default would promise what does not hold, and is refused.
+    /// Only the default is accepted, because any other value would promise behaviour that is not implemented.
     OnlyDefault,
 }
 
@@ -123,7 +122,7 @@ impl Key {
         }
     }
 
-    /// One that is null until somebody sets it.
+    /// Defines an implemented key whose default is null.
     pub(super) const fn works_null(
         name: &'static str,
         kind: ConfigType,
@@ -135,7 +134,7 @@ impl Key {
         key
     }
 
-    /// One without effect; `why` it has none.
+    /// Defines a key that has no effect; `why` gives the reason.
     pub(super) const fn no_effect(
         name: &'static str,
         kind: ConfigType,
@@ -148,7 +147,7 @@ impl Key {
         key
     }
 
-    /// One that can only be what it is; `why` it can.
+    /// Defines a key that accepts only its default; `why` gives the reason.
     pub(super) const fn only_default(
         name: &'static str,
         kind: ConfigType,
@@ -161,7 +160,7 @@ impl Key {
         key
     }
 
-    /// One that can only be null; `why` it can.
+    /// Defines a key that must stay null; `why` gives the reason.
     pub(super) const fn only_default_null(
         name: &'static str,
         kind: ConfigType,
@@ -173,10 +172,10 @@ impl Key {
         key
     }
 
-    /// Checks a value and gives it in its one canonical form.
+    /// Validates a value and returns its canonical form.
     ///
     /// # Errors
-    /// `InvalidConfig` in Kafka's words; or, for a value that would promise what does not hold, in ours.
+    /// `InvalidConfig`, with Kafka's message for an invalid value and Tailwater's own for an unsupported one.
     pub(super) fn parse(&self, raw: &str) -> Result<String, BrokerError> {
         let text = raw.trim();
         let value = match self.kind {
@@ -189,7 +188,7 @@ impl Key {
             ConfigType::String | ConfigType::Class => self.parse_word(text)?,
             ConfigType::Password => HIDDEN.to_owned(),
         };
-        // Empty and null say the same of what can only be null.
+        // For a key that must stay null, an empty value counts as null.
         if self.effect == Effect::OnlyDefault && value != self.default.unwrap_or_default() {
             let lives_by = match self.default {
                 None | Some("") => "none",
@@ -217,7 +216,7 @@ impl Key {
         self.parse(raw)
     }
 
-    /// Whether a value that was parsed is a size of batches larger than storage can hold.
+    /// Returns whether a parsed value is a batch size limit above `batch_bytes_max`.
     pub(super) fn is_over(&self, value: &str, batch_bytes_max: i32) -> bool {
         BATCH_SIZES.contains(&self.name)
             && value
@@ -301,7 +300,7 @@ impl Key {
                     let why = format!("String must be one of: {}", allowed.join(", "));
                     return Err(self.invalid(word, &why));
                 }
-                // Kafka drops what a list has twice.
+                // Kafka removes duplicates from a list.
                 let mut seen = std::collections::BTreeSet::new();
                 words.retain(|word| seen.insert(*word));
             }
@@ -339,14 +338,17 @@ impl Key {
             }
             _ => return Ok(text.to_owned()),
         };
-        let why = || format!("String must be one of: {}", allowed.join(", "));
+        let why = || {
+            let names = allowed.iter().copied().filter(|name| !name.is_empty());
+            format!("String must be one of: {}", names.collect::<Vec<_>>().join(", "))
+        };
         found
             .map(|word| (*word).to_owned())
             .ok_or_else(|| self.invalid(text, &why()))
     }
 }
 
-/// PARTITION:BROKER.
+/// Returns whether `word` has the form PARTITION:BROKER.
 fn is_replica(word: &str) -> bool {
     let is_number = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
     word.split_once(':')

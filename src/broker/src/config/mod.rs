@@ -1,4 +1,4 @@
-//! Configurations of topics and brokers: what exists, what is allowed, what holds.
+//! Topic and broker configuration: key definitions, validation and effective values.
 
 mod access;
 mod alter;
@@ -25,14 +25,14 @@ pub use broker_settings::{BrokerScope, BrokerSettings};
 pub(crate) use describe::{Listing, broker_entries, topic_entries};
 pub use topic_config::{Compression, TopicConfig};
 
-/// What a configuration belongs to, with Kafka's numbers.
+/// The type of a configuration resource in the Kafka protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ResourceKind {
-    /// 2.
+    /// A topic (type 2).
     Topic,
-    /// 4.
+    /// A broker (type 4).
     Broker,
-    /// Any other number: refused.
+    /// Any other type, which is rejected.
     Other(i8),
 }
 
@@ -47,7 +47,7 @@ impl From<i8> for ResourceKind {
 }
 
 impl ResourceKind {
-    /// Kafka's number.
+    /// Returns the resource type's number in the Kafka protocol.
     pub fn number(self) -> i8 {
         match self {
             Self::Topic => 2,
@@ -60,92 +60,92 @@ impl ResourceKind {
 /// A topic by name, or a broker by its id in decimal ("" means every broker).
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ConfigResource {
-    /// What it is.
+    /// The resource type.
     pub kind: ResourceKind,
-    /// Which one.
+    /// The topic name or broker ID.
     pub name: String,
 }
 
-/// DescribeConfigs of one resource.
+/// One resource of a DescribeConfigs request.
 #[derive(Clone, Debug)]
 pub struct ConfigQuery {
-    /// Of what.
+    /// The resource to describe.
     pub resource: ConfigResource,
-    /// Only these names; `None` is all.
+    /// The keys to return; `None` means all.
     pub names: Option<BTreeSet<String>>,
 }
 
-/// One configuration as DescribeConfigs and CreateTopics list it.
+/// One configuration entry in a DescribeConfigs or CreateTopics response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigEntry {
-    /// Its name.
+    /// The key name.
     pub name: String,
-    /// Its value, `None` for null.
+    /// The effective value; `None` means null.
     pub value: Option<String>,
-    /// It cannot be changed.
+    /// Whether the key cannot be changed at run time.
     pub read_only: bool,
-    /// Where the value is from.
+    /// The source of the effective value.
     pub source: ConfigSource,
-    /// Its value is not to be shown.
+    /// Whether the value is secret and therefore omitted.
     pub sensitive: bool,
-    /// All the places a value could be from, the winning one first. Empty unless asked for.
+    /// The value from each source, highest precedence first. Empty unless requested.
     pub synonyms: Vec<(String, Option<String>, ConfigSource)>,
     /// The type of the value.
     pub kind: ConfigType,
-    /// Empty unless asked for.
+    /// The key's description, if requested.
     pub documentation: Option<String>,
 }
 
-/// Where a value is from, with Kafka's numbers.
+/// The source of a configuration value, numbered as in the Kafka protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(i8)]
 pub enum ConfigSource {
     /// Set on the topic.
     DynamicTopic = 1,
-    /// Set on this broker while it ran.
+    /// Set for this broker at run time.
     DynamicBroker = 2,
-    /// Set for all brokers while they ran.
+    /// Set at run time as the default for all brokers.
     DynamicDefaultBroker = 3,
     /// From the configuration file, the environment or the flags.
     StaticBroker = 4,
-    /// Nobody set it.
+    /// The built-in default.
     Default = 5,
 }
 
-/// The type of a value, with Kafka's numbers.
+/// The type of a configuration value, numbered as in the Kafka protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(i8)]
 pub enum ConfigType {
-    /// true or false.
+    /// `true` or `false`.
     Boolean = 1,
-    /// Text.
+    /// A string.
     String = 2,
-    /// 32 bits.
+    /// A 32-bit integer.
     Int = 3,
-    /// 16 bits.
+    /// A 16-bit integer.
     Short = 4,
-    /// 64 bits.
+    /// A 64-bit integer.
     Long = 5,
-    /// A number with a point.
+    /// A floating-point number.
     Double = 6,
-    /// Comma-separated.
+    /// A comma-separated list.
     List = 7,
-    /// A class's name.
+    /// A Java class name.
     Class = 8,
-    /// Never shown.
+    /// A secret, which is never returned.
     Password = 9,
 }
 
-/// AlterConfigs or IncrementalAlterConfigs of one resource.
+/// One resource of an AlterConfigs or IncrementalAlterConfigs request.
 #[derive(Clone, Debug)]
 pub struct ConfigChange {
-    /// Of what.
+    /// The resource to change.
     pub resource: ConfigResource,
-    /// What becomes of its overrides.
+    /// The change to its overrides.
     pub alteration: Alteration,
 }
 
-/// The outcome for one resource.
+/// The result of a configuration change for one resource.
 pub type ConfigOutcome = (ConfigResource, Result<(), BrokerError>);
 
 #[cfg(test)]

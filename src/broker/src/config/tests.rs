@@ -29,7 +29,7 @@ fn every_key_accepts_its_own_default() {
         let default = key
             .key
             .default
-            .expect("a topic's configuration has a default");
+            .expect("every topic key has a default");
         assert_eq!(key.key.parse(default).unwrap(), default, "{}", key.key.name);
     }
     for key in broker_keys::broker_keys() {
@@ -63,9 +63,9 @@ fn all_of_kafkas_broker_configurations_are_there_once_and_three_of_ours() {
     let of_topics = of_topics.filter(|key| key.broker.is_some()).count();
     let rows = tables + of_topics + text_tables::text_tables().count();
     let keys = broker_keys::broker_keys;
-    assert_eq!(rows, keys().count(), "a key stands in two tables");
+    assert_eq!(rows, keys().count(), "a key is defined in two tables");
     assert_eq!(keys().filter(|key| key.listed).count(), 340 + 3);
-    // And 20 that Kafka has for itself, 3 that it has only while it runs, 2 of its authorizer's, and 2 of ours.
+    // Unlisted keys: 20 internal to Kafka, 3 that are dynamic only, 2 of Kafka's authorizer and 2 of Tailwater's.
     assert_eq!(keys().filter(|key| !key.listed).count(), 20 + 3 + 2 + 2);
 }
 
@@ -127,7 +127,7 @@ fn an_unknown_key_is_refused_with_the_nearest_name() {
     let error = settings(&[("listener.name.plaintext.max.connections", "5")]).unwrap_err();
     assert_eq!(
         error.to_string(),
-        "Unknown broker config name: listener.name.plaintext.max.connections: it holds for all listeners, so set max.connections"
+        "Unknown broker config name: listener.name.plaintext.max.connections: it cannot be set per listener, so set max.connections"
     );
 }
 
@@ -280,7 +280,7 @@ fn entries_tell_their_source_and_all_synonyms() {
         (retention.value.as_deref(), retention.source),
         (Some("5"), ConfigSource::DynamicTopic)
     );
-    // As Kafka: the default in hours is no synonym.
+    // As in Kafka, the default in hours is not a synonym.
     let segment = entry(&entries, "segment.ms");
     assert_eq!(
         (segment.value.as_deref(), segment.source),
@@ -291,7 +291,7 @@ fn entries_tell_their_source_and_all_synonyms() {
         segment
             .documentation
             .unwrap()
-            .contains("force the log to roll")
+            .contains("starts a new segment")
     );
 }
 

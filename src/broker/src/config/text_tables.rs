@@ -1,10 +1,10 @@
-//! Reads the tables that are text: `without_effect.txt`, Kafka's configurations that change nothing here, and
-//! `security.txt`, those of who somebody is and what they may do.
+//! Parses the text key tables: `without_effect.txt` (Kafka keys that have no effect) and `security.txt` (authentication
+//! and authorization keys).
 
 use super::broker_keys::{BrokerKey, of};
 use super::key::*;
 
-/// All of both. The tables are part of the program: a line that cannot be read fails every test.
+/// Returns the keys of both tables. They are compiled in, so a malformed line panics and fails every test.
 pub(super) fn text_tables() -> impl Iterator<Item = BrokerKey> {
     let security = rows(include_str!("security.txt")).map(|mut key| {
         key.key.effect = Effect::Works;
@@ -26,7 +26,7 @@ fn rows(table: &'static str) -> impl Iterator<Item = BrokerKey> {
 
 fn row(line: &'static str, why: &'static str) -> BrokerKey {
     let mut columns = line.split(' ');
-    let mut column = || columns.next().expect("a row has four columns at least");
+    let mut column = || columns.next().expect("row has at least four columns");
     let (name, kind, default, allowed) = (column(), kind(column()), column(), column());
     let mut key = Key::no_effect(name, kind, default, check(kind, allowed), why);
     key.default = match default {
@@ -39,7 +39,7 @@ fn row(line: &'static str, why: &'static str) -> BrokerKey {
         match word {
             "dynamic" => key.dynamic = true,
             "unlisted" => key.listed = false,
-            word => panic!("{name} has `{word}`, which means nothing"),
+            word => panic!("unknown flag `{word}` for key {name}"),
         }
     }
     key
@@ -56,7 +56,7 @@ fn kind(word: &str) -> ConfigType {
         "list" => LIST,
         "class" => CLASS,
         "password" => PASSWORD,
-        word => panic!("`{word}` is no type"),
+        word => panic!("unknown config type `{word}`"),
     }
 }
 
@@ -74,7 +74,7 @@ fn check(kind: ConfigType, allowed: &'static str) -> Check {
             _ => Check::OneOf(words),
         };
     };
-    let number = |text: &str| text.parse().expect("a bound is a number");
+    let number = |text: &str| text.parse().expect("range limit is a number");
     match max {
         "" => at_least(number(min)),
         max => between(number(min), number(max)),

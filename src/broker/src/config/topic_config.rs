@@ -1,55 +1,55 @@
-//! What a topic lives by, parsed.
+//! The parsed, effective configuration of a topic.
 
 use super::BrokerSettings;
 use std::collections::BTreeMap;
 
-/// What a topic lives by: its overrides over the broker's settings.
+/// A topic's effective configuration: its overrides applied on top of the broker's defaults.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TopicConfig {
-    /// `cleanup.policy` has `delete`: retention acts.
+    /// Whether `cleanup.policy` includes `delete`, which enables retention.
     pub delete: bool,
-    /// `cleanup.policy` has `compact`: every record needs a key.
+    /// Whether `cleanup.policy` includes `compact`, which requires every record to have a key.
     pub compact: bool,
     /// `min.cleanable.dirty.ratio`, from 0 to 1.
     pub dirty_ratio_min: f64,
-    /// How long a tombstone stays after the cleaning that first saw it, in ms.
+    /// `delete.retention.ms`: the time that a tombstone is kept after the compaction pass that first saw it.
     pub delete_retention_ms: i64,
-    /// A segment with a younger record is not compacted, in ms.
+    /// `min.compaction.lag.ms`: a segment that contains a younger record is not compacted.
     pub compaction_lag_min_ms: i64,
-    /// After this a record is due to be compacted whatever the ratio, in ms.
+    /// `max.compaction.lag.ms`: an older record is due for compaction regardless of the dirty ratio.
     pub compaction_lag_max_ms: i64,
-    /// Batches older than this may go; -1 never.
+    /// `retention.ms`: older batches may be deleted; -1 means unlimited.
     pub retention_ms: i64,
-    /// A partition larger than this loses its oldest segments; -1 never.
+    /// `retention.bytes`: the oldest segments of a larger partition are deleted; -1 means unlimited.
     pub retention_bytes: i64,
-    /// A segment's size.
+    /// `segment.bytes`: the size at which a segment is rolled.
     pub segment_bytes: i32,
-    /// A segment's age.
+    /// `segment.ms`: the age at which a segment is rolled.
     pub segment_ms: i64,
-    /// A batch's largest size; storage can hold one of it.
+    /// `max.message.bytes`, clamped to the largest batch that storage can hold.
     pub max_message_bytes: i32,
-    /// `LogAppendTime` instead of `CreateTime`.
+    /// Whether `message.timestamp.type` is `LogAppendTime`.
     pub log_append_time: bool,
-    /// How far behind the broker's time a record's may be, in ms.
+    /// The most that a record's timestamp may be behind the broker's clock, in ms.
     pub timestamp_before_max_ms: i64,
-    /// How far before the broker's time a record's may be, in ms.
+    /// The most that a record's timestamp may be ahead of the broker's clock, in ms.
     pub timestamp_after_max_ms: i64,
-    /// What batches are stored with.
+    /// The codec in which batches are stored.
     pub compression: Compression,
-    /// acks=all and the high watermark do not wait for the disk's cache.
+    /// `write.caching`: acks=all responses and the high watermark do not wait for fsync.
     pub write_caching: bool,
-    /// With `write.caching`: synced after this time.
+    /// With `write.caching`, the longest time until an fsync, in ms.
     pub flush_ms: i64,
-    /// With `write.caching`: synced after this many bytes.
+    /// With `write.caching`, the number of unsynced bytes that triggers an fsync.
     pub flush_bytes: i64,
-    /// `record.validation=full`: compressed batches are opened and every record is walked.
+    /// `record.validation=full`: every record is parsed, also in compressed batches.
     pub validate_records: bool,
 }
 
 /// `compression.type` with its level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Compression {
-    /// As the producer sent it.
+    /// Keeps the producer's codec.
     Producer,
     /// Not compressed.
     Uncompressed,
@@ -64,13 +64,13 @@ pub enum Compression {
 }
 
 impl TopicConfig {
-    /// Puts the overrides over the broker's settings. Both were checked when they were set.
+    /// Applies `overrides` on top of the broker's settings. Both were validated when they were set.
     pub fn resolve(settings: &BrokerSettings, overrides: &BTreeMap<String, String>) -> Self {
         let resolver = Resolver {
             settings,
             overrides,
         };
-        let level = |name| i32::try_from(resolver.number(name)).expect("the table's bounds fit");
+        let level = |name| i32::try_from(resolver.number(name)).expect("key's valid range fits in i32");
         let compression = match resolver.text("compression.type").as_str() {
             "uncompressed" => Compression::Uncompressed,
             "gzip" => Compression::Gzip(level("compression.gzip.level")),
@@ -80,7 +80,7 @@ impl TopicConfig {
             _ => Compression::Producer,
         };
         let policy = resolver.text("cleanup.policy");
-        // Some number of records may wait for the disk: no more do than with none waiting.
+        // Any `flush.messages` limit is satisfied by disabling write caching, which leaves no record unsynced.
         let may_wait = resolver.number("flush.messages") == i64::MAX;
         let has_policy = |wanted| policy.split(',').any(|word| word == wanted);
         Self {
@@ -89,16 +89,16 @@ impl TopicConfig {
             dirty_ratio_min: resolver
                 .text("min.cleanable.dirty.ratio")
                 .parse()
-                .expect("checked when it was set"),
+                .expect("value was validated when it was set"),
             delete_retention_ms: resolver.number("delete.retention.ms"),
             compaction_lag_min_ms: resolver.number("min.compaction.lag.ms"),
             compaction_lag_max_ms: resolver.number("max.compaction.lag.ms"),
             retention_ms: resolver.number("retention.ms"),
             retention_bytes: resolver.number("retention.bytes"),
-            segment_bytes: i32::try_from(resolver.number("segment.bytes")).expect("an INT"),
+            segment_bytes: i32::try_from(resolver.number("segment.bytes")).expect("key has type INT"),
             segment_ms: resolver.number("segment.ms"),
             max_message_bytes: i32::try_from(resolver.number("max.message.bytes"))
-                .expect("an INT")
+                .expect("key has type INT")
                 .min(settings.batch_bytes_max),
             log_append_time: resolver.text("message.timestamp.type") == "LogAppendTime",
             timestamp_before_max_ms: resolver.number("message.timestamp.before.max.ms"),
@@ -127,6 +127,6 @@ impl Resolver<'_> {
     }
 
     fn number(&self, name: &str) -> i64 {
-        self.text(name).parse().expect("checked when it was set")
+        self.text(name).parse().expect("value was validated when it was set")
     }
 }

@@ -1,25 +1,26 @@
-//! The topics' configurations, Kafka 4.3's and three of our own, each with the broker's that gives its default.
+//! Topic configuration keys (those of Kafka 4.3 and three of Tailwater's own), each with the broker key that provides
+//! its default.
 //!
-//! Names, types, defaults, bounds and most texts are those of Apache Kafka 4.3.0 (Apache License 2.0),
-//! except `flush.ms`, which here is about `write.caching` only.
+//! Names, types, defaults and valid values follow Apache Kafka 4.3.0 (Apache License 2.0), except `flush.ms`, which
+//! applies only to `write.caching`.
 
 use super::key::*;
 
-/// A topic's configuration.
+/// A topic configuration key.
 pub(super) struct TopicKey {
-    /// What it is.
+    /// The key's definition.
     pub(super) key: Key,
-    /// The broker's that gives its default. It can be changed while the broker runs.
+    /// The dynamic broker key that provides the default, if any.
     pub(super) broker: Option<BrokerDefault>,
 }
 
-/// The broker's configuration for topics that have none of their own: of the same type and bounds.
+/// The broker key that provides a topic key's default. It has the same type and valid values.
 pub(super) struct BrokerDefault {
-    /// Its name.
+    /// @@delete
     pub(super) name: &'static str,
-    /// It is null until somebody sets it, and the topic's own default holds.
+    /// Whether the broker key defaults to null, in which case the topic key's own default applies.
     pub(super) null: bool,
-    /// Kafka's text.
+    /// The broker key's description.
     pub(super) doc: &'static str,
 }
 
@@ -40,25 +41,25 @@ impl Key {
 
 impl TopicKey {
     const fn null_until_set(mut self) -> Self {
-        self.broker.as_mut().expect("the broker has one").null = true;
+        self.broker.as_mut().expect("topic key has a broker default").null = true;
         self
     }
 
-    /// Where Kafka has another text for the broker's.
+    /// Gives the broker key a description that differs from the topic key's.
     const fn broker_doc(mut self, doc: &'static str) -> Self {
-        self.broker.as_mut().expect("the broker has one").doc = doc;
+        self.broker.as_mut().expect("topic key has a broker default").doc = doc;
         self
     }
 }
 
-/// In the order of their names.
+/// The topic keys, sorted by name.
 pub(super) const TOPIC_KEYS: &[TopicKey] = &[
     Key::works(
         "cleanup.policy",
         LIST,
         "delete",
         Check::ListOf(&["compact", "delete"]),
-        "This config designates the retention policy to use on log segments. The \"delete\" policy (which is the default) will discard old segments when their retention time or size limit has been reached. The \"compact\" policy will enable <a href=\"#compaction\">log compaction</a>, which retains the latest value for each key. It is also possible to specify both policies in a comma-separated list (e.g. \"delete,compact\"). In this case, old segments will be discarded per the retention time and size configuration, while retained segments will be compacted. An empty list means infinite retention - no cleanup policies will be applied and log segments will be retained indefinitely. Note that with remote storage enabled, local retention limits (log.local.retention.ms and log.local.retention.bytes) are still applied to local segments.",
+        "How old data is removed: delete drops whole segments by retention.ms and retention.bytes; compact removes records superseded by a newer one with the same key. List both to apply both, or neither to keep everything.",
     )
     .default_from("log.cleanup.policy"),
     Key::works(
@@ -70,16 +71,15 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
             max: 9,
             or: -1,
         },
-        "The compression level to use if compression.type is set to <code>gzip</code>.",
+        "Level at which the broker recompresses batches for compression.type=gzip: 1 to 9, or -1 for the codec's default.",
     )
-    .default_from("compression.gzip.level")
-    .broker_doc("The compression level to use if compression.type is set to 'gzip'."),
+    .default_from("compression.gzip.level"),
     Key::no_effect(
         "compression.lz4.level",
         INT,
         "9",
         between(1, 17),
-        "Has no effect here: lz4 batches are written with one level.",
+        "Has no effect: Tailwater writes lz4 at a fixed level.",
     )
     .default_from("compression.lz4.level"),
     Key::works(
@@ -87,7 +87,7 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         STRING,
         "producer",
         Check::OneOf(&["uncompressed", "zstd", "lz4", "snappy", "gzip", "producer"]),
-        "Specify the final compression type for a given topic. This configuration accepts the standard compression codecs ('gzip', 'snappy', 'lz4', 'zstd'). It additionally accepts 'uncompressed' which is equivalent to no compression; and 'producer' which means retain the original compression codec set by the producer.",
+        "Codec in which batches are stored. With producer, batches are stored as received; any other value makes the broker recompress batches that arrive in a different codec, which costs CPU time.",
     )
     .default_from("compression.type"),
     Key::works(
@@ -95,25 +95,23 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         INT,
         "3",
         between(-131_072, 22),
-        "The compression level to use if compression.type is set to <code>zstd</code>.",
+        "Level at which the broker recompresses batches for compression.type=zstd. Higher levels trade CPU time for size.",
     )
-    .default_from("compression.zstd.level")
-    .broker_doc("The compression level to use if compression.type is set to 'zstd'."),
+    .default_from("compression.zstd.level"),
     Key::works(
         "delete.retention.ms",
         LONG,
         "86400000",
         at_least(0),
-        "The amount of time to retain delete tombstone markers for <a href=\"#compaction\">log compacted</a> topics. This setting also gives a bound on the time in which a consumer must complete a read if they begin from offset 0 to ensure that they get a valid snapshot of the final stage (otherwise delete tombstones may be collected before they complete their scan).",
+        "Milliseconds for which a tombstone survives after the compaction pass that first saw it. A consumer that lags by more may miss the deletion.",
     )
-    .default_from("log.cleaner.delete.retention.ms")
-    .broker_doc("The amount of time to retain tombstone message markers for log compacted topics. This setting also gives a bound on the time in which a consumer must complete a read if they begin from offset 0 to ensure that they get a valid snapshot of the final stage (otherwise  tombstones messages may be collected before a consumer completes their scan)."),
+    .default_from("log.cleaner.delete.retention.ms"),
     Key::no_effect(
         "file.delete.delay.ms",
         LONG,
         "60000",
         at_least(0),
-        "Has no effect here: a file goes as soon as nobody reads it.",
+        "Has no effect: a deleted segment's file is removed as soon as no read uses it.",
     )
     .default_from("log.segment.delete.delay.ms"),
     Key::works(
@@ -121,7 +119,7 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         LONG,
         "262144",
         at_least(1),
-        "How many bytes of a topic with <code>write.caching=true</code> may wait for the next sync of the log. Not a configuration of Kafka's.",
+        "With <code>write.caching=true</code>, the WAL is fsynced once this many bytes are unsynced. Not a Kafka configuration.",
     )
     .default_from("log.flush.bytes"),
     Key::works(
@@ -129,7 +127,7 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         LONG,
         "9223372036854775807",
         at_least(1),
-        "How many records may wait for the next sync of the log. Every record of a topic is synced before acks=all is answered, unless <code>write.caching=true</code> allows otherwise: with a number here it does not.",
+        "Any value but the default disables <code>write.caching</code> for the topic, so that every record is fsynced before an acks=all response. Without write caching that is always the case.",
     )
     .default_from("log.flush.interval.messages"),
     Key::works(
@@ -137,23 +135,23 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         LONG,
         "100",
         at_least(0),
-        "How many milliseconds the records of a topic with <code>write.caching=true</code> may wait for the next sync of the log. Topics without it are synced with every commit, so this has no effect on them.",
+        "With <code>write.caching=true</code>, records are fsynced within this many milliseconds. Other topics are fsynced with every WAL write and ignore it.",
     )
     .default_from("log.flush.interval.ms").null_until_set()
-    .broker_doc("The default of flush.ms, in milliseconds."),
+    .broker_doc("Default of flush.ms for topics that do not set it, in milliseconds."),
     Key::no_effect(
         "follower.replication.throttled.replicas",
         LIST,
         "",
         Check::Replicas,
-        "Has no effect here: each partition has one replica.",
+        "Has no effect: each partition has one replica.",
     ).of_topics_alone(),
     Key::no_effect(
         "index.interval.bytes",
         INT,
         "4096",
         at_least(0),
-        "Has no effect here: the indexes of segments have a density of their own.",
+        "Has no effect: Tailwater chooses the density of segment indexes itself.",
     )
     .default_from("log.index.interval.bytes"),
     Key::no_effect(
@@ -161,14 +159,14 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         LIST,
         "",
         Check::Replicas,
-        "Has no effect here: each partition has one replica.",
+        "Has no effect: each partition has one replica.",
     ).of_topics_alone(),
     Key::no_effect(
         "local.retention.bytes",
         LONG,
         "-2",
         at_least(-2),
-        "Has no effect here: there is no tiered storage, and retention.bytes counts.",
+        "Has no effect: there is no tiered storage. Use retention.bytes.",
     )
     .default_from("log.local.retention.bytes"),
     Key::no_effect(
@@ -176,7 +174,7 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         LONG,
         "-2",
         at_least(-2),
-        "Has no effect here: there is no tiered storage, and retention.ms counts.",
+        "Has no effect: there is no tiered storage. Use retention.ms.",
     )
     .default_from("log.local.retention.ms"),
     Key::works(
@@ -184,7 +182,7 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         LONG,
         "9223372036854775807",
         at_least(1),
-        "The maximum time a message will remain ineligible for compaction in the log. Only applicable for logs that are being compacted.",
+        "A partition is compacted regardless of min.cleanable.dirty.ratio once an uncompacted record is this many milliseconds old.",
     )
     .default_from("log.cleaner.max.compaction.lag.ms"),
     Key::works(
@@ -192,52 +190,47 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         INT,
         "1048588",
         at_least(0),
-        "The largest record batch size allowed by Kafka (after compression if compression is enabled).",
+        "Produce fails with MESSAGE_TOO_LARGE for a batch of more bytes than this. The effective value is capped at the largest batch that the WAL can hold.",
     )
-    .default_from("message.max.bytes")
-    .broker_doc("The largest record batch size allowed by Kafka (after compression if compression is enabled).This can be set per topic with the topic level <code>max.message.bytes</code> config."),
+    .default_from("message.max.bytes"),
     Key::works(
         "message.timestamp.after.max.ms",
         LONG,
         "3600000",
         at_least(0),
-        "This configuration sets the allowable timestamp difference between the message timestamp and the broker's timestamp. The message timestamp can be later than or equal to the broker's timestamp, with the maximum allowable difference determined by the value set in this configuration. If message.timestamp.type=CreateTime, the message will be rejected if the difference in timestamps exceeds this specified threshold. This configuration is ignored if message.timestamp.type=LogAppendTime.",
+        "Produce fails with INVALID_TIMESTAMP for a record dated more than this many milliseconds in the future by the broker's clock. Checked for CreateTime topics only.",
     )
-    .default_from("log.message.timestamp.after.max.ms")
-    .broker_doc("This configuration sets the allowable timestamp difference between the message timestamp and the broker's timestamp. The message timestamp can be later than or equal to the broker's timestamp, with the maximum allowable difference determined by the value set in this configuration. If log.message.timestamp.type=CreateTime, the message will be rejected if the difference in timestamps exceeds this specified threshold. This configuration is ignored if log.message.timestamp.type=LogAppendTime."),
+    .default_from("log.message.timestamp.after.max.ms"),
     Key::works(
         "message.timestamp.before.max.ms",
         LONG,
         "9223372036854775807",
         at_least(0),
-        "This configuration sets the allowable timestamp difference between the broker's timestamp and the message timestamp. The message timestamp can be earlier than or equal to the broker's timestamp, with the maximum allowable difference determined by the value set in this configuration. If message.timestamp.type=CreateTime, the message will be rejected if the difference in timestamps exceeds this specified threshold. This configuration is ignored if message.timestamp.type=LogAppendTime.",
+        "Produce fails with INVALID_TIMESTAMP for a record dated more than this many milliseconds in the past by the broker's clock. Checked for CreateTime topics only.",
     )
-    .default_from("log.message.timestamp.before.max.ms")
-    .broker_doc("This configuration sets the allowable timestamp difference between the broker's timestamp and the message timestamp. The message timestamp can be earlier than or equal to the broker's timestamp, with the maximum allowable difference determined by the value set in this configuration. If log.message.timestamp.type=CreateTime, the message will be rejected if the difference in timestamps exceeds this specified threshold. This configuration is ignored if log.message.timestamp.type=LogAppendTime."),
+    .default_from("log.message.timestamp.before.max.ms"),
     Key::works(
         "message.timestamp.type",
         STRING,
         "CreateTime",
         Check::OneOf(&["CreateTime", "LogAppendTime"]),
-        "Define whether the timestamp in the message is message create time or log append time.",
+        "CreateTime keeps the producer's timestamps. LogAppendTime stamps each batch with the broker's clock when it is appended.",
     )
-    .default_from("log.message.timestamp.type")
-    .broker_doc("Define whether the timestamp in the message is message create time or log append time. The value should be either <code>CreateTime</code> or <code>LogAppendTime</code>."),
+    .default_from("log.message.timestamp.type"),
     Key::works(
         "min.cleanable.dirty.ratio",
         DOUBLE,
         "0.5",
         Check::Ratio,
-        "This configuration controls how frequently the log compactor will attempt to clean the log (assuming <a href=\"#compaction\">log compaction</a> is enabled). By default we will avoid cleaning a log where more than 50% of the log has been compacted. This ratio bounds the maximum space wasted in the log by duplicates (at 50% at most 50% of the log could be duplicates). A higher ratio will mean fewer, more efficient cleanings but will mean more wasted space in the log. If the max.compaction.lag.ms or the min.compaction.lag.ms configurations are also specified, then the log compactor considers the log to be eligible for compaction as soon as either: (i) the dirty ratio threshold has been met and the log has had dirty (uncompacted) records for at least the min.compaction.lag.ms duration, or (ii) if the log has had dirty (uncompacted) records for at most the max.compaction.lag.ms period.",
+        "Compaction of a partition starts when this fraction of its bytes has not been compacted yet. Lower values save disk space and cost more I/O.",
     )
-    .default_from("log.cleaner.min.cleanable.ratio")
-    .broker_doc("The minimum ratio of dirty log to total log for a log to eligible for cleaning. If the log.cleaner.max.compaction.lag.ms or the log.cleaner.min.compaction.lag.ms configurations are also specified, then the log compactor considers the log eligible for compaction as soon as either: (i) the dirty ratio threshold has been met and the log has had dirty (uncompacted) records for at least the log.cleaner.min.compaction.lag.ms duration, or (ii) if the log has had dirty (uncompacted) records for at most the log.cleaner.max.compaction.lag.ms period."),
+    .default_from("log.cleaner.min.cleanable.ratio"),
     Key::works(
         "min.compaction.lag.ms",
         LONG,
         "0",
         at_least(0),
-        "The minimum time a message will remain uncompacted in the log. Only applicable for logs that are being compacted.",
+        "Compaction skips segments that contain a record younger than this many milliseconds.",
     )
     .default_from("log.cleaner.min.compaction.lag.ms"),
     Key::no_effect(
@@ -245,7 +238,7 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         INT,
         "1",
         at_least(1),
-        "How many replicas must have a record before acks=all is answered, but no more than there are: as each partition has one replica here, one is enough.",
+        "Has no effect: the value is capped at the replica count, and each partition has one replica.",
     )
     .default_from("min.insync.replicas"),
     Key::no_effect(
@@ -253,7 +246,7 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         BOOLEAN,
         "false",
         ANY,
-        "Has no effect here: files are made as they are needed.",
+        "Has no effect: segment files grow as data is written.",
     )
     .default_from("log.preallocate"),
     Key::works(
@@ -261,7 +254,7 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         STRING,
         "full",
         Check::OneOf(&["full", "header"]),
-        "How much of a produced batch is checked: <code>full</code> walks every record, also of compressed batches; <code>header</code> stops at the batch header and its checksum. Not a configuration of Kafka's.",
+        "How produced batches are validated: <code>full</code> parses every record, decompressing if necessary; <code>header</code> checks only the batch header and its checksum. Not a Kafka configuration.",
     )
     .default_from("log.record.validation"),
     Key::no_effect(
@@ -269,14 +262,14 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         BOOLEAN,
         "false",
         ANY,
-        "Has no effect here: there is no tiered storage.",
+        "Has no effect: there is no tiered storage.",
     ).of_topics_alone(),
     Key::no_effect(
         "remote.log.delete.on.disable",
         BOOLEAN,
         "false",
         ANY,
-        "Has no effect here: there is no tiered storage.",
+        "Has no effect: there is no tiered storage.",
     ).of_topics_alone(),
     Key::only_default(
         "remote.storage.enable",
@@ -290,34 +283,32 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         LONG,
         "-1",
         ANY,
-        "This configuration controls the maximum size a partition (which consists of log segments) can grow to before we will discard old log segments to free up space if we are using the \"delete\" retention policy. By default there is no size limit only a time limit. Since this limit is enforced at the partition level, multiply it by the number of partitions to compute the topic retention in bytes. Additionally, retention.bytes configuration operates independently of \"segment.ms\" and \"segment.bytes\" configurations. Moreover, it triggers the rolling of new segment if the retention.bytes is configured to zero.",
+        "Size target per partition, in bytes, for cleanup.policy=delete: the oldest segments beyond it are deleted. -1 means unlimited.",
     )
-    .default_from("log.retention.bytes")
-    .broker_doc("The maximum size of the log before deleting it"),
+    .default_from("log.retention.bytes"),
     Key::works(
         "retention.ms",
         LONG,
         "604800000",
         at_least(-1),
-        "This configuration controls the maximum time we will retain a log before we will discard old log segments to free up space if we are using the \"delete\" retention policy. This represents an SLA on how soon consumers must read their data. If set to -1, no time limit is applied. Additionally, retention.ms configuration operates independently of \"segment.ms\" and \"segment.bytes\" configurations. Moreover, it triggers the rolling of new segment if the retention.ms condition is satisfied.",
+        "With cleanup.policy=delete, a segment is deleted once its newest record is older than this many milliseconds. -1 means unlimited.",
     )
     .default_from("log.retention.ms").null_until_set()
-    .broker_doc("The number of milliseconds to keep a log file before deleting it (in milliseconds), If not set, the value in log.retention.minutes is used. If set to -1, no time limit is applied."),
+    .broker_doc("Default of retention.ms for topics that do not set it. Takes precedence over log.retention.minutes and log.retention.hours."),
     Key::works(
         "segment.bytes",
         INT,
         "1073741824",
         at_least(1_048_576),
-        "This configuration controls the segment file size for the log. Retention and cleaning is always done a file at a time so a larger segment size means fewer files but less granular control over retention.",
+        "A partition starts a new segment when the active one reaches this many bytes. Retention frees space in whole segments.",
     )
-    .default_from("log.segment.bytes")
-    .broker_doc("The maximum size of a single log file"),
+    .default_from("log.segment.bytes"),
     Key::no_effect(
         "segment.index.bytes",
         INT,
         "10485760",
         at_least(4),
-        "Has no effect here: the indexes of segments are as large as they need be.",
+        "Has no effect: segment indexes have no size limit.",
     )
     .default_from("log.index.size.max.bytes"),
     Key::no_effect(
@@ -325,7 +316,7 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         LONG,
         "0",
         at_least(0),
-        "Has no effect here: segments roll when their time has come.",
+        "Has no effect: segments roll without jitter.",
     )
     .default_from("log.roll.jitter.ms").null_until_set(),
     Key::works(
@@ -333,16 +324,16 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         LONG,
         "604800000",
         at_least(1),
-        "This configuration controls the period of time after which Kafka will force the log to roll even if the segment file isn't full to ensure that retention can delete or compact old data.",
+        "A partition starts a new segment when the active one is this many milliseconds old, whatever its size.",
     )
     .default_from("log.roll.ms").null_until_set()
-    .broker_doc("The maximum time before a new log segment is rolled out (in milliseconds). If not set, the value in log.roll.hours is used"),
+    .broker_doc("Default of segment.ms for topics that do not set it. Takes precedence over log.roll.hours."),
     Key::no_effect(
         "unclean.leader.election.enable",
         BOOLEAN,
         "false",
         ANY,
-        "Has no effect here: each partition has one replica, which leads.",
+        "Has no effect: each partition has one replica, which is always the leader.",
     )
     .default_from("unclean.leader.election.enable"),
     Key::works(
@@ -350,12 +341,12 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         BOOLEAN,
         "false",
         ANY,
-        "Acknowledge acks=all, and show to consumers, what has been written but is not yet durable. A power cut may take back up to <code>flush.ms</code> or <code>flush.bytes</code> of such records; a killed process loses none. The name is Redpanda's.",
+        "If true, records are acknowledged (acks=all) and visible to consumers once written, before fsync. A power loss can lose up to <code>flush.ms</code> or <code>flush.bytes</code> of them; a process crash loses none. The name comes from Redpanda.",
     )
     .default_from("log.write.caching"),
 ];
 
-/// The key of that name.
+/// Looks up a topic key by name.
 pub(super) fn topic_key(name: &str) -> Option<&'static TopicKey> {
     TOPIC_KEYS.iter().find(|key| key.key.name == name)
 }

@@ -1,9 +1,9 @@
-//! The way of a request to the coordinator of its group or transactional id, wherever that is.
+//! Routes a request to the coordinator of its group or transactional ID, on whichever shard that runs.
 //!
-//! What is answered as soon as it is durable goes as any request: one message to each owner, whose
-//! reply holds a credit of the mesh meanwhile. What may wait for others, as a join or a sync, may do so for
-//! minutes. It holds no credit: the owner answers at once that it waits, and sends the reply in a message of its
-//! own, under a number that the asking shard chose. Who goes away before tells the owner.
+//! A request that completes as soon as it is durable is sent as one message per owning shard and holds a mesh credit
+//! until the response arrives. A request that can wait for other clients for minutes (JoinGroup, SyncGroup) is parked
+//! instead and holds no credit: the owner acknowledges it at once and later sends the response as a separate message,
+//! under an ID that the requesting shard chose. A requester that gives up earlier sends a cancellation.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -25,51 +25,51 @@ use crate::broker::Inner;
 use crate::reach::{Reach, ask_owners};
 use crate::until::Until;
 
-/// A request to the coordinator on a partition.
+/// A request addressed to the coordinator of one partition.
 #[derive(Debug)]
 pub(crate) struct Asking<M: Machine> {
     partition: i32,
     request: M::Request,
 }
 
-/// What shards ask each other's coordinators.
+/// A cross-shard message to another shard's coordinators.
 #[derive(Debug)]
 pub(crate) enum Ask<M: Machine> {
     /// A single request. The reply is sent as soon as it is durable.
     One(Asking<M>),
     /// Several requests, whose replies share one budget.
     Each(Vec<Asking<M>>, ResponseBudget),
-    /// May wait for long: answered at once, the reply comes by itself under this number.
+    /// A request that may wait for long. It is acknowledged at once; its reply arrives separately under this ID.
     Park(u64, Asking<M>),
-    /// The asker of that `Park` has gone.
+    /// Cancels the `Park` with this ID.
     Forget(u64),
-    /// The reply to that `Park`.
+    /// The reply to the `Park` with this ID.
     Settle(u64, Answer<M::Reply>),
-    /// The same of all coordinators of the shard.
+    /// A request for every coordinator of the shard.
     All(M::Request),
 }
 
 impl<M: Machine> Ask<M> {
-    /// Whether a client asks: what only follows from that is not.
+    /// Returns whether the message carries a client request rather than a follow-up to one.
     pub(crate) fn is_of_client(&self) -> bool {
         !matches!(self, Self::Forget(_) | Self::Settle(..))
     }
 }
 
-/// What is answered to an [`Ask`].
+/// The response to an [`Ask`].
 #[derive(Debug)]
 pub(crate) enum Answered<M: Machine> {
-    /// To `One`.
+    /// The reply to `One`.
     One(Answer<M::Reply>),
-    /// To `Each`, in order.
+    /// The replies to `Each`, in order.
     Each(Vec<Answer<M::Reply>>),
-    /// To `All`: what each coordinator says.
+    /// The replies to `All`, one per coordinator.
     All(Result<Vec<M::Reply>, Trouble>),
-    /// To the others.
+    /// The acknowledgement of any other message.
     Done,
 }
 
-/// Those of other shards that wait here, and how to tell that one has gone.
+/// Requests of other shards that are parked on this shard, each with its cancellation signal.
 pub(super) type RemoteWaits = BTreeMap<(ShardId, u64), Rc<Notify>>;
 
 /// Sends one request to the coordinator of `id` and returns its reply.
@@ -116,7 +116,7 @@ pub(crate) async fn ask<M: Hosted>(
     .await
 }
 
-/// The partition that an id belongs to, and the shard that has it.
+/// Returns the coordinator partition of `id` and the shard that owns it.
 pub(crate) fn coordinator_of<M: Hosted>(
     broker: &Inner,
     id: &str,
@@ -128,7 +128,7 @@ pub(crate) fn coordinator_of<M: Hosted>(
     Ok((partition, owner))
 }
 
-/// As [`coordinator_of`], if that shard may be asked.
+/// Like [`coordinator_of`], but fails if `reach` does not allow forwarding to that shard.
 fn within_reach<M: Hosted>(
     broker: &Inner,
     reach: Reach,
@@ -142,8 +142,8 @@ fn within_reach<M: Hosted>(
     }
 }
 
-/// Asks what may wait for others. `taken` is called as soon as the coordinator has the request. Dropping the
-/// future forgets it.
+/// Sends a request that may wait for other clients. Calls `taken` as soon as the coordinator has received it. Dropping
+/// the future cancels the request.
 pub(crate) async fn ask_parked<M: Hosted>(
     broker: &Rc<Inner>,
     reach: Reach,
@@ -160,7 +160,7 @@ pub(crate) async fn ask_parked<M: Hosted>(
     }
     let parked = &M::coordinators(broker).parked;
     let (number, slot) = parked.begin().ok_or(Trouble::NotAvailable)?;
-    // Dropped when the answer is there, or when nobody waits for it any more.
+    // Dropped when the reply arrives or the caller gives up.
     let _away = Away::<M> {
         broker,
         owner,
@@ -177,8 +177,8 @@ pub(crate) async fn ask_parked<M: Hosted>(
     }
 }
 
-/// Asks a coordinator of this shard, and waits for its answer, but not for what it tells to be durable: that is
-/// everything in the log of its partition below the offset that comes with it.
+/// Sends a request to a local coordinator and returns the reply without waiting for durability. The reply is durable
+/// once the coordinator's log is durable up to the returned offset.
 pub(crate) async fn ask_here<M: Hosted>(
     broker: &Rc<Inner>,
     partition: i32,
@@ -189,7 +189,7 @@ pub(crate) async fn ask_here<M: Hosted>(
     Ok((settled.answer?, settled.durable))
 }
 
-/// One of this shard's that waits for a coordinator of another.
+/// Guard that cancels a request parked on another shard when dropped.
 struct Away<'a, M: Hosted> {
     broker: &'a Rc<Inner>,
     owner: ShardId,
@@ -212,7 +212,7 @@ impl<M: Hosted> Drop for Away<'_, M> {
     }
 }
 
-/// Asks all coordinators of all shards within reach the same; what each says.
+/// Sends `request` to every coordinator on the shards that `reach` allows, and returns their replies.
 pub(crate) async fn ask_all<M: Hosted>(
     broker: &Rc<Inner>,
     reach: Reach,
@@ -243,7 +243,7 @@ where
     Ok(all)
 }
 
-/// What the coordinators of this shard answer to another one.
+/// Handles a coordinator message from shard `from`.
 pub(crate) fn answer<M: Hosted>(
     broker: &Rc<Inner>,
     from: ShardId,
@@ -275,7 +275,7 @@ where
             }
         }
         Ask::Settle(number, answer) => {
-            // It is durable.
+            // The owning shard has already waited for durability.
             let settled = Settled {
                 answer,
                 durable: None,
@@ -325,7 +325,7 @@ async fn answer_each<M: Hosted>(
     answers
 }
 
-/// What each of this shard's coordinators answers to the same question.
+/// Sends `request` to each coordinator of this shard and returns their replies.
 async fn answer_all<M: Hosted>(
     broker: Rc<Inner>,
     request: M::Request,
@@ -335,7 +335,7 @@ where
 {
     let own = M::coordinators(&broker);
     let partitions: Vec<i32> = own.runtimes.borrow().keys().copied().collect();
-    // One coordinator may have thousands of groups: others get their turn in between.
+    // Yield after each coordinator, because one may have thousands of groups.
     let mut waits = Vec::new();
     for partition in partitions {
         let request = request.clone();
@@ -347,7 +347,7 @@ where
     for answer in join_all(answers).await {
         match answer {
             Ok(reply) => all.push(reply),
-            // Its partition has gone meanwhile, or cannot be read.
+            // The coordinator's partition was deleted in the meantime or is unreadable.
             Err(Trouble::NotCoordinator) => {}
             Err(trouble) => return Err(trouble),
         }
@@ -355,7 +355,7 @@ where
     Ok(all)
 }
 
-/// Takes in what may wait for long: answers at once, and sends the reply later.
+/// Starts a parked request and spawns a task that sends the reply to shard `from` later.
 fn answer_parked<M: Hosted>(broker: &Rc<Inner>, from: ShardId, number: u64, ask: Asking<M>) {
     let wait = begin(broker, ask);
     let gone = Rc::new(Notify::new());
@@ -381,7 +381,7 @@ fn answer_parked<M: Hosted>(broker: &Rc<Inner>, from: ShardId, number: u64, ask:
     .detach();
 }
 
-/// One that waits for a coordinator of this shard. It is forgotten when this is dropped.
+/// A request pending on a local coordinator. Dropping it cancels the request.
 struct Wait<M: Hosted> {
     runtime: Rc<Runtime<M>>,
     number: u64,
@@ -394,7 +394,7 @@ impl<M: Hosted> Drop for Wait<M> {
     }
 }
 
-/// Asks a coordinator of this shard: the order of requests is that of these calls.
+/// Submits a request to a local coordinator. Requests are handled in the order of these calls.
 fn begin<M: Hosted>(broker: &Rc<Inner>, ask: Asking<M>) -> Result<Wait<M>, Trouble> {
     if broker.is_stopping() {
         return Err(Trouble::NotAvailable);
@@ -414,7 +414,7 @@ fn begin<M: Hosted>(broker: &Rc<Inner>, ask: Asking<M>) -> Result<Wait<M>, Troub
     }
 }
 
-/// Waits for the answer, and for what it tells to be durable.
+/// Waits for the reply and for the records that it depends on to be durable.
 async fn finish<M: Hosted>(broker: &Rc<Inner>, wait: Result<Wait<M>, Trouble>) -> Answer<M::Reply> {
     let wait = wait?;
     let settled = wait.slot.settled().await;

@@ -1,4 +1,4 @@
-//! The topics that coordinators keep their records in: made when the first client looks for a coordinator.
+//! The internal topics that hold coordinator state. Each is created on the first FindCoordinator request for it.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -9,25 +9,25 @@ use crate::config::{Alteration, ConfigChange, ConfigResource, DELETE, ResourceKi
 use crate::metadata::{CreateTopic, Topic};
 use crate::{BrokerError, BrokerSettings};
 
-/// How long the one who looks waits for it.
+/// The timeout for creating the topic during a FindCoordinator request.
 const CREATE_WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// A topic of the broker's own, as Kafka makes it: only what was superseded goes, for an old record counts.
+/// The definition of an internal topic. As in Kafka it is compacted, because old records stay valid until superseded.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct InternalTopic {
     pub(crate) name: &'static str,
-    /// The broker's keys for its partitions and the size of its segments.
+    /// The broker keys that give the partition count and, below, the segment size.
     pub(crate) partitions_key: &'static str,
     pub(crate) segment_bytes_key: &'static str,
-    /// What else it is made with.
+    /// Additional topic configuration.
     pub(crate) configs: &'static [(&'static str, &'static str)],
 }
 
 const POLICY: (&str, &str) = ("cleanup.policy", "compact");
-/// What stood in for it before there was compaction.
+/// The override that earlier versions used instead of compaction.
 const FOR_EVER: (&str, &str) = ("retention.ms", "-1");
 
-/// The topic as the broker makes it.
+/// Builds the creation request for an internal topic.
 pub(crate) fn internal_topic(topic: &InternalTopic, settings: &BrokerSettings) -> CreateTopic {
     let segment_bytes = settings.value(topic.segment_bytes_key);
     let configs = topic.configs.iter().copied().chain([POLICY]);
@@ -44,7 +44,7 @@ pub(crate) fn internal_topic(topic: &InternalTopic, settings: &BrokerSettings) -
     }
 }
 
-/// Makes the topic if it is not there; when this returns, every shard knows it.
+/// Creates the topic if it does not exist. On return, every shard knows the topic.
 pub(crate) async fn ensure(
     broker: &Rc<Inner>,
     wanted: &'static InternalTopic,
@@ -61,8 +61,8 @@ pub(crate) async fn ensure(
     }
 }
 
-/// A topic of a version that could not compact kept everything: from now on it is compacted. One
-/// whose policy somebody has set is left alone.
+/// Switches an internal topic that an earlier version created with infinite retention to compaction. A topic with an
+/// explicit `cleanup.policy` is left unchanged.
 async fn ensure_policy(broker: &Rc<Inner>, topic: &Topic) -> Result<(), BrokerError> {
     let has = |(name, value): (&str, &str)| topic.overrides.get(name).is_some_and(|v| v == value);
     if topic.overrides.contains_key(POLICY.0) || !has(FOR_EVER) {

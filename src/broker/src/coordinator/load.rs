@@ -1,8 +1,7 @@
-//! A machine out of its log: a snapshot is read, if there is one that may be believed, and the
-//! partition from where that ends; without one the partition is read from its start.
+//! Loads a coordinator's state: from a valid snapshot followed by the rest of the log, or else from the start of the
+//! log.
 //!
-//! In slices, so that nothing else of the shard waits for long: between two reads, and whenever a
-//! slice of time is over, others get their turn.
+//! Loading yields between reads and after each time slice, so that it does not stall the shard.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -19,23 +18,23 @@ use crate::broker::Inner;
 use crate::until::Until;
 use crate::{BrokerError, partition::Partition};
 
-/// Bytes one read takes.
+/// Bytes per log read.
 const READ_BYTES: usize = 256 * 1024;
-/// How long records are taken before others get their turn.
+/// The time spent replaying records between yields.
 const SLICE: Duration = Duration::from_micros(300);
-/// After a read that failed it is tried again: after this time, then twice that, and so on.
+/// The initial backoff after a failed load. It doubles with each failure.
 const RETRY_MIN: Duration = Duration::from_secs(1);
-/// And never after longer than this.
+/// The maximum backoff after a failed load.
 const RETRY_MAX: Duration = Duration::from_secs(60);
 
-/// Loads and serves; tries again until it has worked, or the coordinator is closed.
+/// Loads the coordinator and activates it. Retries until that succeeds or the coordinator is closed.
 pub(crate) async fn load<M: Hosted>(broker: Rc<Inner>, runtime: Rc<Runtime<M>>) {
     let mut wait = RETRY_MIN;
     while runtime.is_loading() && !broker.is_stopping() {
         match read(&broker, &runtime).await {
             Ok((machine, read)) => {
                 if runtime.is_loading() && !runtime.serve(machine, read, &*broker.image()) {
-                    // The log refuses what a loaded machine has to write: not at once again.
+                    // The log rejected the records that the loaded coordinator must write; back off.
                     sleep(wait).await;
                     continue;
                 }
@@ -48,8 +47,7 @@ pub(crate) async fn load<M: Hosted>(broker: Rc<Inner>, runtime: Rc<Runtime<M>>) 
                 tracing::error!(
                     partition,
                     error,
-                    "{} cannot be read: tried again later",
-                    M::WHAT
+                    coordinator = M::WHAT, "failed to load coordinator state; retrying"
                 );
                 runtime.note_failed_load();
                 sleep(wait).await;
@@ -59,16 +57,16 @@ pub(crate) async fn load<M: Hosted>(broker: Rc<Inner>, runtime: Rc<Runtime<M>>) 
     }
 }
 
-/// Reads the log into a machine: with it, bytes of its snapshot and bytes of the log.
+/// Replays the log into a new state machine. Also returns the snapshot bytes and log bytes that were read.
 async fn read<M: Hosted>(
     broker: &Rc<Inner>,
     runtime: &Runtime<M>,
 ) -> Result<(M, (u64, u64)), BrokerError> {
     let partition = runtime.partition();
-    // What a machine before this one has appended is read as well. An error shows in the read.
+    // Wait for the previous state machine's appends so that they are replayed too. The read reports any error.
     let appended = partition.log().appended_end().0;
     let _ = Until::durable(broker, partition.position(appended)).await;
-    // Damage may have taken all that was to be read, so that no read would tell of it.
+    // Corruption may have removed all data, in which case no read would report it.
     let health = partition.log().health();
     health.map_err(ReadError::Corrupt)?;
     let mut workspace = Workspace::new();
@@ -84,7 +82,7 @@ async fn read<M: Hosted>(
         let found = partition.log().read(at, upto, READ_BYTES, true).await?;
         if found.next == at {
             return Err(BrokerError::Storage {
-                detail: format!("nothing is found at offset {at} below {upto}"),
+                detail: format!("no batch found at offset {at}, below the log end offset {upto}"),
             });
         }
         bytes += found.bytes as u64;
@@ -100,27 +98,27 @@ async fn read<M: Hosted>(
     }
     if records > 0 || snapshot_bytes > 0 {
         let partition = partition.name();
-        tracing::info!(partition, snapshot_bytes, records, "{} are loaded", M::WHAT);
+        tracing::info!(partition, snapshot_bytes, records, coordinator = M::WHAT, "loaded coordinator state");
     }
     Ok((machine, (snapshot_bytes, bytes)))
 }
 
-/// What a snapshot makes.
+/// A state machine restored from a snapshot.
 struct Begun<M> {
     machine: M,
-    /// Where to read on.
+    /// The offset at which log replay continues.
     from: i64,
     bytes: u64,
 }
 
-/// The machine of the snapshot; none if there is no snapshot, or it does not hold.
+/// Restores a state machine from the snapshot. Returns `None` if there is no valid snapshot.
 async fn from_snapshot<M: Hosted>(
     broker: &Inner,
     runtime: &Runtime<M>,
     workspace: &mut Workspace,
 ) -> Option<Begun<M>> {
     let partition = runtime.partition();
-    // A new coordinator is there at once.
+    // Skip the I/O for an empty log, so that a new coordinator is available immediately.
     if partition.log().appended_end().0 == 0 {
         return None;
     }
@@ -130,14 +128,14 @@ async fn from_snapshot<M: Hosted>(
         let taken = match snapshot.next().await {
             Ok(None) => break,
             Ok(Some(piece)) => {
-                // Its batches have offsets of their own, from 0 on.
+                // Snapshot batches have their own offsets, starting at 0.
                 take_batches(workspace, partition, &piece, 0, &mut machine).await
             }
             Err(error) => Err(damaged(&error)),
         };
         if let Err(error) = taken {
             let (partition, error) = (partition.name(), error.in_full());
-            tracing::warn!(partition, error, "a snapshot of {} is left aside", M::WHAT);
+            tracing::warn!(partition, error, coordinator = M::WHAT, "ignoring invalid coordinator snapshot");
             return None;
         }
         runtime.note_loading(machine.bytes());
@@ -149,7 +147,7 @@ async fn from_snapshot<M: Hosted>(
     })
 }
 
-/// A slice need not end where a batch does: those that do not are put together.
+/// Concatenates the slices if any of them ends in the middle of a batch.
 fn joined(slices: Vec<Bytes>) -> Vec<Bytes> {
     let whole = |slice: &Bytes| batches(slice).all(|batch| batch.is_ok());
     if slices.iter().all(whole) {
@@ -186,14 +184,14 @@ async fn take_batches<M: Hosted>(
             .map_err(|error| damaged(&error))?;
         let mut began = now();
         while let Some(record) = stream.next().map_err(|error| damaged(&error))? {
-            // Copied out: a machine must not keep whole batches in memory.
+            // Copy the record so that the state machine does not keep whole batches in memory.
             let record = Record {
                 key: Bytes::copy_from_slice(record.key.unwrap_or_default()),
                 value: record.value.map(Bytes::copy_from_slice),
             };
             if let Err(error) = machine.replay(&record, transaction) {
                 let partition = partition.name();
-                tracing::warn!(partition, %error, "a record of {} cannot be read: left out", M::WHAT);
+                tracing::warn!(partition, %error, coordinator = M::WHAT, "skipping undecodable coordinator record");
             }
             records += 1;
             if began.elapsed() >= SLICE {

@@ -1,7 +1,7 @@
-//! The memory of a shard's coordinators: one budget for all of them.
+//! The memory budget shared by all coordinators of a shard.
 //!
-//! Owns the count. What a machine takes is its own to say; what it refuses at the bound too. What a
-//! log says is read whatever it takes. What the coordinators take, the tail cache lends.
+//! This module only does the accounting. Each state machine reports its own usage and decides what to reject at the
+//! limit; log replay ignores the limit. The memory in use is borrowed from the tail cache.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -11,13 +11,13 @@ use tailwater_coordinator::Room;
 use tailwater_shards::{Counter, Instant, count, now};
 use tailwater_storage::Storage;
 
-/// The budget until the shard is told one.
+/// The limit until one is configured.
 const BYTES_DEFAULT: u64 = 64 << 20;
 
-/// How often it is told that there is no room.
+/// The minimum interval between warnings that the limit is reached.
 const TOLD_INTERVAL: Duration = Duration::from_secs(60);
 
-/// What the coordinators of a shard take, and may take.
+/// The memory usage and limit of a shard's coordinators.
 pub(crate) struct CoordinatorMemory {
     storage: Storage,
     bytes: Cell<u64>,
@@ -39,17 +39,17 @@ impl CoordinatorMemory {
         self.bytes_max.set(bytes_max);
     }
 
-    /// What they take now, about.
+    /// Returns the approximate usage in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes.get()
     }
 
-    /// How much more a machine may take that leaves others all but so many parts of the budget.
+    /// Returns the memory left for a state machine that may grow until total usage reaches 1/`part` of the limit.
     pub(super) fn room(&self, part: u64) -> Room {
         Room::left(self.bytes.get(), self.bytes_max.get() / part)
     }
 
-    /// Whether nothing can be written.
+    /// Returns whether the disk is too full to accept writes.
     pub(super) fn is_disk_full(&self) -> bool {
         self.storage.is_full()
     }
@@ -64,7 +64,7 @@ impl CoordinatorMemory {
             .lend(usize::try_from(bytes).unwrap_or(usize::MAX));
     }
 
-    /// Notices a reply that refuses for want of room.
+    /// Counts a request rejected at the memory limit and logs a rate-limited warning.
     pub(super) fn note_refusal(&self) {
         count(Counter::RefusedCoordinatorMemory);
         if self
@@ -79,12 +79,12 @@ impl CoordinatorMemory {
         tracing::warn!(
             bytes,
             bytes_max,
-            "a group, member, offset or transactional id is refused: the coordinators have as many as they may"
+            "coordinator memory limit reached; rejecting new groups, members, offsets and transactional IDs"
         );
     }
 }
 
-/// What one machine takes of it: given back when this is dropped.
+/// One state machine's part of the budget, released on drop.
 pub(super) struct Share {
     memory: Rc<CoordinatorMemory>,
     bytes: Cell<u64>,
@@ -106,7 +106,7 @@ impl Share {
         self.bytes.get()
     }
 
-    /// The machine takes so much now.
+    /// Records the state machine's current usage.
     pub(super) fn set(&self, bytes: u64) {
         self.memory.moved(self.bytes.replace(bytes), bytes);
     }

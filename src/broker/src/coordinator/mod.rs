@@ -1,8 +1,8 @@
-//! Coordinators: one for each partition of their topic, on the shard that owns it.
+//! Hosts the group and transaction coordinators: one per partition of their internal topic, on the shard that owns it.
 //!
-//! Owns the coordinators of a shard, their timers, and the way of a request to the coordinator of its group or
-//! transactional id. What these are is the machine's ([`Machine`]): here it gets its time, its log and its
-//! askers. What differs between kinds of machines is in [`Hosted`].
+//! This module manages a shard's coordinators and their timers, and routes requests by group or transactional ID. The
+//! protocol logic is in the state machines ([`Machine`]), which get their clock, log and requests from here. [`Hosted`]
+//! holds what differs between the kinds of coordinator.
 
 mod ask;
 mod internal_topic;
@@ -42,76 +42,76 @@ pub(crate) use memory::CoordinatorMemory;
 pub(crate) use partition_of::partition_of;
 pub(crate) use runtime::Runtime;
 
-/// How many of a shard's connections may wait for coordinators of other shards: more than a shard
-/// can have connections.
+/// Limit on a shard's requests parked on other shards' coordinators. It exceeds the connections that a shard can have.
 const PARKED_MAX: usize = 1 << 20;
 
-/// How long the timer sleeps when nothing is due.
+/// The timer task's sleep when there is no deadline.
 const NOTHING_DUE: Duration = Duration::from_secs(3600);
 
-/// How long it sleeps while nothing can be written, however late something is.
+/// The timer task's minimum sleep while the disk is full, even if a deadline has passed.
 const FULL_PAUSE: Duration = Duration::from_secs(1);
 
-/// The topics of all kinds of machines.
+/// The internal topics of all kinds of coordinator.
 pub(crate) const INTERNAL_TOPICS: &[&InternalTopic] = &[Groups::TOPIC, Transactions::TOPIC];
 
-/// A kind of machine as this broker runs it.
+/// The binding between one kind of coordinator state machine and the broker.
 pub(crate) trait Hosted: Machine {
-    /// The topic that its records are kept in.
+    /// The internal topic that stores the coordinator's records.
     const TOPIC: &'static InternalTopic;
-    /// What its records are about, for logs.
+    /// The coordinator kind's name in log messages.
     const WHAT: &'static str;
-    /// Its machines grow while all coordinators together take less than this part of their memory, one in so many.
+    /// State machines of this kind may grow while all coordinators together use less than 1/`MEMORY_PART` of the
+    /// budget.
     const MEMORY_PART: u64 = 1;
 
-    /// Those of this shard.
+    /// Returns this shard's coordinators of this kind.
     fn coordinators(broker: &Inner) -> &Coordinators<Self>;
 
-    /// What its machines live by.
+    /// Returns the configuration for the state machines.
     fn config(broker: &Inner) -> Arc<Self::Config>;
 
-    /// A question to coordinators of another shard, as a message.
+    /// Wraps a coordinator message in a cross-shard request.
     fn request(ask: Ask<Self>) -> ShardRequest;
 
-    /// What that message is answered with.
+    /// Extracts the coordinator response from a cross-shard reply.
     fn answered(reply: ShardReply) -> Option<Answered<Self>>;
 
-    /// What a request gets that came too late for what its partition knows, if so.
+    /// Returns an error reply if the partition's state shows that the request arrived too late.
     fn refusal(_partition: &Partition, _request: &Self::Request) -> Option<Self::Reply> {
         None
     }
 
-    /// Does what a machine has given out, in a task of its own if it takes time. All of its log below `durable`
-    /// has to be durable before anybody else learns of it.
+    /// Runs follow-up work that a state machine emitted, in a separate task if it takes time. The work must have no
+    /// external effect until the coordinator's log is durable up to offset `durable`.
     fn work(_broker: &Rc<Inner>, _runtime: &Rc<Runtime<Self>>, _work: Self::Work, _durable: i64) {}
 
-    /// Behind what a reply tells of the machine's log, which ends at `end`: it may leave when all below that
-    /// offset is durable.
+    /// Returns the offset up to which the coordinator's log must be durable before this reply is sent. Defaults to the
+    /// log end offset, `end`.
     fn recorded(_reply: &Self::Reply, end: i64) -> Option<i64> {
         Some(end)
     }
 
-    /// What is written of a step's records: all, unless a mistake is planted.
+    /// Mutation testing hook: returns the records of a step to write. Without a mutant, that is all of them.
     fn written(records: Vec<Record>) -> Vec<Record> {
         records
     }
 
-    /// What is told of a reply: all, unless a mistake is planted.
+    /// Mutation testing hook: returns the reply to send. Without a mutant, it is unchanged.
     fn told(reply: Self::Reply) -> Self::Reply {
         reply
     }
 }
 
-/// The coordinators of a shard, of one kind.
+/// A shard's coordinators of one kind.
 pub(crate) struct Coordinators<M: Hosted> {
     runtimes: RefCell<BTreeMap<i32, Rc<Runtime<M>>>>,
-    /// What connections of this shard wait for from coordinators of others, by number.
+    /// This shard's requests that are parked on other shards' coordinators, by ID.
     parked: Waiting<M::Reply>,
-    /// Those of other shards that wait for coordinators here.
+    /// Other shards' requests that are parked on this shard's coordinators.
     remote: RefCell<ask::RemoteWaits>,
-    /// When the timer looks next.
+    /// When the timer task wakes next.
     armed: Cell<Duration>,
-    /// Rung when something may be due earlier than the timer knows.
+    /// Wakes the timer task when a deadline may be earlier than `armed`.
     earlier: Notify,
 }
 
@@ -126,18 +126,18 @@ impl<M: Hosted> Coordinators<M> {
         }
     }
 
-    /// The coordinator on that partition, if this shard has it.
+    /// Returns the coordinator of `partition`, if it is on this shard.
     pub(crate) fn find(&self, partition: i32) -> Option<Rc<Runtime<M>>> {
         self.runtimes.borrow().get(&partition).cloned()
     }
 
-    /// All of them, in the order of their partitions.
+    /// Returns all coordinators, sorted by partition.
     fn all(&self) -> Vec<Rc<Runtime<M>>> {
         self.runtimes.borrow().values().cloned().collect()
     }
 
-    /// What comes after each step: the timer, a snapshot, and what others are to do; or a new load when the step
-    /// failed.
+    /// Runs after each state machine step: starts the emitted work, updates the timer and starts a snapshot if one is
+    /// due. If the step failed (`sound` is false), reloads the coordinator instead.
     pub(crate) fn follow(broker: &Rc<Inner>, runtime: &Rc<Runtime<M>>, sound: bool) {
         for (work, durable) in runtime.take_work() {
             M::work(broker, runtime, work, durable);
@@ -157,13 +157,13 @@ impl<M: Hosted> Coordinators<M> {
         snapshot::begin_if_due(runtime);
     }
 
-    /// How many machines its coordinators have had: one more with each load.
+    /// Returns the total number of loads of these coordinators.
     #[cfg(test)]
     pub(crate) fn machines(&self) -> u64 {
         self.all().iter().map(|runtime| runtime.machine()).sum()
     }
 
-    /// How many wait here, and for coordinators of other shards.
+    /// Returns the number of requests pending on local or remote coordinators.
     #[cfg(test)]
     pub(crate) fn waits(&self) -> usize {
         let here = self
@@ -174,7 +174,7 @@ impl<M: Hosted> Coordinators<M> {
         here + self.parked.len() + self.remote.borrow().len()
     }
 
-    /// Panics if what must hold does not. Gives the memory that they take.
+    /// Panics if an invariant is violated. Returns the coordinators' memory usage in bytes.
     pub(crate) fn check_invariants(&self) -> u64 {
         let all = self.all();
         all.iter().map(|runtime| runtime.check_invariants()).sum()
@@ -192,7 +192,7 @@ pub(crate) fn start<M: Hosted>(broker: &Rc<Inner>) {
             let due = tick::<M>(&broker).await;
             let rung = broker.clone();
             drop(broker);
-            // The timer keeps the broker alive while it sleeps, as its connections do.
+            // Like a connection, the timer task keeps the broker alive while it sleeps.
             let _ = timeout(due, M::coordinators(&rung).earlier.notified()).await;
             if rung.is_stopping() {
                 return;
@@ -202,7 +202,7 @@ pub(crate) fn start<M: Hosted>(broker: &Rc<Inner>) {
     .detach();
 }
 
-/// Takes notice of what changed in the metadata.
+/// Applies a metadata update: opens and closes coordinators, and notifies them of deleted topics.
 pub(crate) fn take_over<M: Hosted>(
     broker: &Rc<Inner>,
     publication: &Publication,
@@ -228,7 +228,7 @@ pub(crate) fn take_over<M: Hosted>(
     }
 }
 
-/// The broker stops: nobody is answered any more.
+/// Closes all coordinators at shutdown.
 pub(crate) fn stop<M: Hosted>(broker: &Inner) {
     let own = M::coordinators(broker);
     for runtime in own.all() {
@@ -254,7 +254,7 @@ fn open<M: Hosted>(broker: &Rc<Inner>, topic: &Topic) {
     }
 }
 
-/// Does what is due on all coordinators of the shard; how long until the next is.
+/// Runs the expired timers of this shard's coordinators and returns the time until the next deadline.
 async fn tick<M: Hosted>(broker: &Rc<Inner>) -> Duration {
     let own = M::coordinators(broker);
     for runtime in own.all() {
@@ -263,8 +263,8 @@ async fn tick<M: Hosted>(broker: &Rc<Inner>) -> Duration {
         }
         let sound = runtime.tick(&*broker.image());
         Coordinators::follow(broker, &runtime, sound);
-        // A walk is due at once with its next step, and so may be another coordinator: the shard
-        // looks around in between.
+        // The next step of an incremental scan, or another coordinator, may be due immediately, so yield to other
+        // tasks.
         yield_now().await;
     }
     let all = own.all();

@@ -1,13 +1,13 @@
-//! Which partition of its topic a group or transactional id belongs to: Java's hash of its id, as in Kafka.
+//! Maps a group or transactional ID to its coordinator partition with Java's string hash, as Kafka does.
 
-/// Java's `String.hashCode`, which counts UTF-16 code units.
+/// Computes Java's `String.hashCode`, which iterates over UTF-16 code units.
 fn java_hash(text: &str) -> i32 {
     text.encode_utf16().fold(0_i32, |hash, unit| {
         hash.wrapping_mul(31).wrapping_add(i32::from(unit))
     })
 }
 
-/// The partition that an id belongs to. Kafka's `Utils.abs` maps the least integer to 0.
+/// Returns the coordinator partition of `id`. Like Kafka's `Utils.abs`, maps `i32::MIN` to 0.
 pub(crate) fn partition_of(id: &str, partitions: i32) -> i32 {
     assert!(partitions > 0, "a topic has partitions");
     java_hash(id).checked_abs().unwrap_or(0) % partitions
@@ -19,7 +19,7 @@ mod tests {
 
     #[test]
     fn groups_are_where_kafka_has_them() {
-        // Java's own answers.
+        // The expected values come from Java.
         assert_eq!(java_hash(""), 0);
         assert_eq!(java_hash("a"), 97);
         assert_eq!(java_hash("console-consumer"), -648_006_740);

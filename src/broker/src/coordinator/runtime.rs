@@ -1,20 +1,19 @@
-//! One coordinator's machine over its partition of the machine's topic.
+//! Runs one coordinator state machine on its partition of the internal topic.
 //!
-//! Owns the machine, whether it serves, and who waits for its replies. It must not know
-//! connections or other shards.
+//! Owns the state machine, its load state and its pending requests. It must not depend on connections or other shards.
 //!
-//! A step is synchronous: the event goes in, the records that come out are appended as one batch,
-//! and the replies may leave once all that was appended so far is durable: also those without
-//! records of their own, which may tell what is not durable yet.
+//! A step is synchronous: the state machine handles an event, and the resulting records are appended as one batch.
+//! Replies are sent once everything appended so far is durable. That includes replies without records of their own,
+//! because they may reveal state that is not durable yet.
 //!
-//! Records are appended without waiting for room in the log: their order is fixed by the step.
-//! What they take beyond the log's bound is bounded by the frames of the requests that they follow
-//! from, which are charged until they are answered, and by what the machine may hold.
+//! Records are appended without waiting for WAL space, because the step has fixed their order. The excess over the
+//! WAL's limit is bounded by the request frames that caused it, which stay charged until the response is sent, and by
+//! the state machine's memory limit.
 //!
-//! While the disk is full nothing that may write is begun: it is refused, and what is due waits.
+//! While the disk is full, requests that may write are rejected and timers are postponed.
 //!
-//! When records cannot be appended all the same the machine is ahead of its log. It is thrown away, all who
-//! wait are told that the coordinator is not available, and a machine is read from the log anew.
+//! If an append fails anyway, the state machine is ahead of its log. It is discarded, all pending requests fail with
+//! COORDINATOR_NOT_AVAILABLE, and the state is reloaded from the log.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -33,61 +32,60 @@ use super::memory::{CoordinatorMemory, Share};
 use super::waiting::{Settled, Slot, Waiting};
 use crate::partition::Partition;
 
-/// How many may wait for replies of one coordinator. One more is told that it is not available,
-/// and comes again.
+/// Limit on pending requests per coordinator. Further requests get the retriable COORDINATOR_NOT_AVAILABLE.
 const WAITING_MAX: usize = 65_536;
 
-/// What a record takes in a batch besides its key and value, at most: lengths, offset and time.
+/// The most bytes that a record adds to a batch beyond its key and value: lengths, offset and timestamp.
 const RECORD_OVERHEAD_BYTES: usize = 40;
 
 enum Phase<M> {
-    /// The log is being read: nothing is answered yet. `failed` if the last time it could not be.
+    /// The log is being replayed and requests are rejected. `failed` is set if the last attempt failed.
     Loading {
         failed: bool,
     },
     Serving(Box<M>),
-    /// The partition is gone from this shard, or the broker stops.
+    /// The partition was removed from this shard, or the broker is shutting down.
     Closed,
 }
 
-/// A coordinator on its partition.
+/// One coordinator: a state machine bound to its partition.
 pub(crate) struct Runtime<M: Hosted> {
     partition: Rc<Partition>,
     state: RefCell<Phase<M>>,
     waiting: Waiting<M::Reply>,
-    /// What others are to do for the machine, each with the offset below which all has to be durable first.
+    /// Follow-up work from the state machine, each item with the offset up to which the log must be durable first.
     work: RefCell<Vec<(M::Work, i64)>>,
-    /// How many machines there were: a snapshot is of one.
+    /// The number of loads so far. It identifies the state machine instance that a snapshot belongs to.
     machines: Cell<u64>,
     snapshots: Snapshots,
-    /// What the machine takes of the shard's memory.
+    /// The state machine's part of the shard's coordinator memory.
     share: Share,
 }
 
-/// When a snapshot is due.
+/// State that decides when to take the next snapshot.
 #[derive(Default)]
 struct Snapshots {
-    /// Bytes appended since the last one was begun.
+    /// Bytes appended since the last snapshot started.
     since: Cell<u64>,
-    /// So many make the next one due.
+    /// The value of `since` at which the next snapshot is due.
     due: Cell<u64>,
-    /// One is being made.
+    /// Whether a snapshot is in progress.
     is_made: Cell<bool>,
-    /// What the load read: bytes of a snapshot, and of the log.
+    /// The snapshot bytes and log bytes that the last load read.
     #[cfg(test)]
     loaded: Cell<(u64, u64)>,
 }
 
-/// What is asked, and how it is gone on with.
+/// The result of submitting a request.
 pub(crate) enum Asked<R> {
-    /// The answer comes to this slot. The number is to be forgotten when nobody waits any more.
+    /// Accepted: the reply arrives in this slot. The caller must cancel the ID when it stops waiting.
     Waits(u64, Rc<Slot<R>>),
-    /// Not now.
+    /// Rejected, because the coordinator cannot take requests now.
     Refused(Trouble),
 }
 
 impl<M: Hosted> Runtime<M> {
-    /// A coordinator that has yet to be loaded.
+    /// Creates a coordinator in the loading state.
     pub(crate) fn new(partition: Rc<Partition>, memory: Rc<CoordinatorMemory>) -> Rc<Self> {
         Rc::new(Self {
             partition,
@@ -104,31 +102,29 @@ impl<M: Hosted> Runtime<M> {
         &self.partition
     }
 
-    /// Whether the log is to be read.
+    /// Returns whether the state still has to be loaded from the log.
     pub(crate) fn is_loading(&self) -> bool {
         matches!(&*self.state.borrow(), Phase::Loading { .. })
     }
 
-    /// Whether it has ended for good.
+    /// Returns whether the coordinator is permanently closed.
     pub(crate) fn is_closed(&self) -> bool {
         matches!(&*self.state.borrow(), Phase::Closed)
     }
 
-    /// Why nothing can be asked now, if so.
+    /// Returns the error for new requests if the coordinator is not active.
     pub(crate) fn refusal(&self) -> Option<Trouble> {
         match &*self.state.borrow() {
             Phase::Loading { failed: false } => Some(Trouble::Loading),
             Phase::Serving(_) => None,
-            // As Kafka answers for a partition whose load has failed: clients look for the
-            // coordinator again, and lists of groups go on without it.
+            // Kafka returns the same after a failed load: clients rediscover the coordinator, and ListGroups skips it.
             Phase::Loading { failed: true } | Phase::Closed => Some(Trouble::NotCoordinator),
         }
     }
 
-    /// Takes over a machine that has all records of the log, and serves. `read` tells how many
-    /// bytes its snapshot had, and how many of the log were read after it.
+    /// Activates a fully loaded state machine. `read` is the number of snapshot bytes and log bytes that were read.
     pub(crate) fn serve(&self, machine: M, read: (u64, u64), topics: &dyn Topics) -> bool {
-        assert!(self.is_loading(), "a machine is loaded once");
+        assert!(self.is_loading(), "coordinator is not in the loading state");
         let (snapshot, log) = read;
         self.machines.set(self.machines.get() + 1);
         let (_, least) = machine.batch_and_snapshot_bytes();
@@ -144,7 +140,7 @@ impl<M: Hosted> Runtime<M> {
         sound
     }
 
-    /// The log could not be read. It is tried again; until then nothing is answered.
+    /// Records a failed load. Requests are rejected until a retry succeeds.
     pub(super) fn note_failed_load(&self) {
         count(Counter::FailedCoordinatorLoads);
         self.share.set(0);
@@ -153,26 +149,26 @@ impl<M: Hosted> Runtime<M> {
         }
     }
 
-    /// Makes ready a part of a machine that has been read; whether there is more.
+    /// Runs one slice of a state machine's post-load preparation. Returns whether more remains.
     pub(super) fn prepare(&self, machine: &mut M, topics: &dyn Topics) -> bool {
         machine.prepare(&self.moment(), topics)
     }
 
-    /// A machine that is being loaded takes so much.
+    /// Records the memory usage of a state machine that is being loaded.
     pub(super) fn note_loading(&self, bytes: u64) {
         if self.is_loading() {
             self.share.set(bytes);
         }
     }
 
-    /// Ends: who waits is told to look for another coordinator.
+    /// Closes the coordinator and fails pending requests with NOT_COORDINATOR.
     pub(crate) fn close(&self) {
         *self.state.borrow_mut() = Phase::Closed;
         self.share.set(0);
         self.waiting.refuse_all(Trouble::NotCoordinator);
     }
 
-    /// Asks. False in the second place: the machine was thrown away and has to be loaded anew.
+    /// Submits a request. The second value is false if the state machine was discarded and must be reloaded.
     pub(crate) fn ask(&self, request: M::Request, topics: &dyn Topics) -> (Asked<M::Reply>, bool) {
         if let Some(refusal) = self.refusal() {
             return (Asked::Refused(refusal), true);
@@ -196,7 +192,7 @@ impl<M: Hosted> Runtime<M> {
         (Asked::Waits(number, slot), sound)
     }
 
-    /// Forgets one that has gone before its answer came.
+    /// Cancels a request whose caller stopped waiting for the reply.
     pub(crate) fn forget(&self, number: u64) {
         if self.waiting.forget(number)
             && let Phase::Serving(machine) = &mut *self.state.borrow_mut()
@@ -205,7 +201,7 @@ impl<M: Hosted> Runtime<M> {
         }
     }
 
-    /// When something is due.
+    /// Returns the state machine's next timer deadline.
     pub(crate) fn deadline(&self) -> Option<Duration> {
         match &*self.state.borrow() {
             Phase::Serving(machine) => machine.next_deadline(),
@@ -213,24 +209,24 @@ impl<M: Hosted> Runtime<M> {
         }
     }
 
-    /// Whether something is due: nothing, as long as nothing can be written.
+    /// Returns whether a timer has expired. Always false while the disk is full.
     pub(crate) fn is_due(&self) -> bool {
         let now = since_start(now());
         let is_late = self.deadline().is_some_and(|deadline| deadline <= now);
         is_late && !self.share.memory().is_disk_full()
     }
 
-    /// Does what is due by now. False: the machine has to be loaded anew.
+    /// Runs the expired timers. Returns false if the state machine must be reloaded.
     pub(crate) fn tick(&self, topics: &dyn Topics) -> bool {
         self.step(|machine, moment| machine.tick(moment, topics))
     }
 
-    /// Tells of topics that were deleted. False: the machine has to be loaded anew.
+    /// Notifies the state machine that topics were deleted. Returns false if it must be reloaded.
     pub(crate) fn topics_deleted(&self, topics: &dyn Topics) -> bool {
         self.step(|machine, moment| machine.topics_deleted(moment, topics))
     }
 
-    /// A transaction that its log has records of has ended there.
+    /// Applies a transaction marker that was written to the coordinator's partition.
     pub(crate) fn transaction_ended(&self, producer_id: i64, commits: bool) {
         if let Phase::Serving(machine) = &mut *self.state.borrow_mut() {
             let counts = planted::twist(Planted::AbortedOffsetsCount, commits, |_| true);
@@ -239,7 +235,7 @@ impl<M: Hosted> Runtime<M> {
         }
     }
 
-    /// What others are to do since this was asked last.
+    /// Takes the follow-up work emitted since the last call.
     pub(super) fn take_work(&self) -> Vec<(M::Work, i64)> {
         self.work.take()
     }
@@ -256,12 +252,12 @@ impl<M: Hosted> Runtime<M> {
         }
     }
 
-    /// Whether nothing can be written now.
+    /// Returns whether the disk is too full to accept writes.
     pub(crate) fn is_disk_full(&self) -> bool {
         self.share.memory().is_disk_full()
     }
 
-    /// One step. False: its records could not be appended, and the machine has to be loaded anew.
+    /// Runs one state machine step. Returns false if its records could not be appended and it must be reloaded.
     pub(crate) fn step(
         &self,
         event: impl FnOnce(&mut M, &Moment) -> Outcome<M::Reply, M::Work>,
@@ -296,9 +292,9 @@ impl<M: Hosted> Runtime<M> {
         true
     }
 
-    /// One step's records: one batch, or several where one would be longer than the log takes. What
-    /// one request has written always fits one; what comes together in a step that removes much, or
-    /// at one moment for many groups, belongs together no more than what several steps write.
+    /// Appends a step's records as one batch, or as several if one would exceed the size limit. A single request's
+    /// records always fit in one batch. Larger outputs come from bulk deletions or from timers of many groups, and need
+    /// not be atomic.
     fn append_all(
         &self,
         records: Vec<Record>,
@@ -323,10 +319,10 @@ impl<M: Hosted> Runtime<M> {
         transaction: Option<(i64, i16)>,
     ) -> Result<(), StorageError> {
         let batch = batch_of(records, transaction);
-        let header = BatchHeader::parse(&batch).expect("it was just built");
+        let header = BatchHeader::parse(&batch).expect("newly built batch is valid");
         let bytes = batch.len();
         if let Err(error) = self.partition.check_in_service() {
-            tracing::debug!(partition = %self.partition.name(), %error, "not in service");
+            tracing::debug!(partition = %self.partition.name(), %error, "coordinator partition is unavailable");
             return Err(StorageError::ShuttingDown);
         }
         let log = self.partition.log();
@@ -340,13 +336,13 @@ impl<M: Hosted> Runtime<M> {
         Ok(())
     }
 
-    /// The machine is ahead of its log.
+    /// Discards a state machine that is ahead of its log after a failed append.
     fn throw_away(&self, error: &StorageError, replies: Vec<(ReplyTo, M::Reply)>) {
         let partition = self.partition.name();
-        tracing::warn!(partition, %error, "records of {} cannot be written: they are read anew", M::WHAT);
+        tracing::warn!(partition, %error, coordinator = M::WHAT, "failed to append coordinator records; reloading state");
         *self.state.borrow_mut() = Phase::Loading { failed: false };
         self.share.set(0);
-        // A request that can never be written must not come again and again.
+        // A request that can never be written gets a non-retriable error.
         let refusal = match error {
             StorageError::BatchTooLarge { .. } => Trouble::TooLarge,
             _ => Trouble::NotAvailable,
@@ -362,25 +358,25 @@ impl<M: Hosted> Runtime<M> {
         self.waiting.refuse_all(Trouble::NotAvailable);
     }
 
-    /// Which machine it is: another one begins anew.
+    /// Returns the number that identifies the current state machine instance. It changes with every load.
     pub(crate) fn machine(&self) -> u64 {
         self.machines.get()
     }
 
-    /// Bytes appended since the last snapshot was begun.
+    /// Returns the bytes appended since the last snapshot started.
     pub(super) fn since_snapshot(&self) -> u64 {
         self.snapshots.since.get()
     }
 
-    /// Whether a snapshot is due and none is being made. If so, the caller makes it.
+    /// Returns true if a snapshot is due and none is in progress. The caller must then take the snapshot.
     pub(super) fn begin_snapshot(&self) -> bool {
         let snapshots = &self.snapshots;
         let serves = matches!(&*self.state.borrow(), Phase::Serving(_));
         serves && snapshots.since.get() >= snapshots.due.get() && !snapshots.is_made.replace(true)
     }
 
-    /// A snapshot of `bytes` is there, with what had been `covered` when it was begun; or there is
-    /// none, and it is tried again when there is as much again to cover.
+    /// Records the end of a snapshot of size `bytes`, which covers the `covered` bytes that had been appended when it
+    /// started. If there is no snapshot (`None`), retries after another minimum interval of appended bytes.
     pub(super) fn end_snapshot(&self, covered: u64, bytes: Option<u64>) {
         let Snapshots { since, due, .. } = &self.snapshots;
         self.snapshots.is_made.set(false);
@@ -397,7 +393,7 @@ impl<M: Hosted> Runtime<M> {
         }
     }
 
-    /// Some of a machine's records, and where to go on; none if it is not that machine any more.
+    /// Returns the next snapshot records and a cursor to continue from, or `None` if instance `machine` was replaced.
     pub(super) fn snapshot_after(
         &self,
         machine: u64,
@@ -412,19 +408,19 @@ impl<M: Hosted> Runtime<M> {
         }
     }
 
-    /// What the load read: bytes of a snapshot, and of the log.
+    /// Returns the snapshot bytes and log bytes that the last load read.
     #[cfg(test)]
     pub(crate) fn loaded(&self) -> (u64, u64) {
         self.snapshots.loaded.get()
     }
 
-    /// How many wait for its replies.
+    /// Returns the number of pending requests.
     #[cfg(test)]
     pub(crate) fn waits(&self) -> usize {
         self.waiting.len()
     }
 
-    /// Panics if what must hold does not. Gives the memory that it takes.
+    /// Panics if an invariant is violated. Returns the coordinator's memory usage in bytes.
     pub(crate) fn check_invariants(&self) -> u64 {
         if let Phase::Serving(machine) = &*self.state.borrow() {
             machine.check_invariants();
@@ -434,12 +430,12 @@ impl<M: Hosted> Runtime<M> {
     }
 }
 
-/// Records as one batch, of a producer's open transaction if they belong to one.
+/// Builds one batch from `records`, transactional if `transaction` gives a producer ID and epoch.
 pub(super) fn batch_of(records: &[Record], transaction: Option<(i64, i16)>) -> Bytes {
     let timestamp = wall_clock_ms();
     let mut builder = BatchBuilder::new();
     if let Some((producer_id, producer_epoch)) = transaction {
-        // As Kafka has it: these are in order by the coordinator alone.
+        // The sequence is always 0, as in Kafka: the coordinator alone orders these batches.
         builder = builder
             .producer(producer_id, producer_epoch, 0)
             .transactional(true);
@@ -455,7 +451,7 @@ pub(super) fn batch_of(records: &[Record], transaction: Option<(i64, i16)>) -> B
     builder.build()
 }
 
-/// How many of the records have no more bytes than `max` in a batch: one at least.
+/// Returns how many records fit in a batch of `max` bytes, but at least one.
 fn fitting(records: &[Record], max: u64) -> usize {
     let mut bytes = 0;
     let fits = records.iter().take_while(|record| {
@@ -465,12 +461,12 @@ fn fitting(records: &[Record], max: u64) -> usize {
     fits.count().max(1)
 }
 
-/// The clock of the machines' deadlines.
+/// Converts an instant to the time scale of state machine deadlines.
 pub(crate) fn since_start(at: Instant) -> Duration {
     Duration::from_nanos(at.as_nanos())
 }
 
-/// A place of one that asks, given back should its step panic.
+/// Guard that removes a pending request if its step panics.
 struct Begun<'a, R>(&'a Waiting<R>, u64);
 
 impl<R> Drop for Begun<'_, R> {

@@ -1,9 +1,8 @@
-//! A machine's snapshot: what its records come to, taken some records at a time, so that a load reads little.
+//! Writes snapshots of a coordinator's state, a few records at a time, to keep loads short.
 //!
-//! One is due when as many bytes of records were appended since the last as that one had, and no
-//! fewer than a bound. So a load reads no more than a snapshot and about as much again, however
-//! long the log is, and writing snapshots costs about as much as writing the records did.
-//! (docs/decisions/group-snapshots.md)
+//! A snapshot is due when the bytes appended since the last one reach that snapshot's size, or a minimum if that is
+//! larger. A load therefore reads at most a snapshot and about as much log again, however long the log is, and
+//! snapshots cost about as much I/O as the records did. See docs/decisions/group-snapshots.md.
 
 use std::rc::Rc;
 
@@ -13,11 +12,11 @@ use tailwater_storage::StorageError;
 use super::Hosted;
 use super::runtime::{Runtime, batch_of};
 
-/// One step takes about so many bytes of records: a fraction of a millisecond. A piece has one
-/// step's; a record that is longer has one of its own.
+/// The approximate record bytes serialized between yields, which takes a fraction of a millisecond. Each such chunk is
+/// one batch; a larger record gets its own.
 const PIECE_BYTES: usize = 64 * 1024;
 
-/// Begins a snapshot if one is due.
+/// Starts a snapshot task if a snapshot is due.
 pub(super) fn begin_if_due<M: Hosted>(runtime: &Rc<Runtime<M>>) {
     if runtime.begin_snapshot() {
         spawn("coordinator snapshot", take(runtime.clone())).detach();
@@ -29,16 +28,16 @@ async fn take<M: Hosted>(runtime: Rc<Runtime<M>>) {
     let written = write(&runtime).await;
     if let Err(error) = &written {
         let partition = runtime.partition().name();
-        tracing::warn!(partition, %error, "no snapshot of a coordinator: a load reads more");
+        tracing::warn!(partition, %error, "failed to write coordinator snapshot; the next load will replay more of the log");
     }
     runtime.end_snapshot(covered, written.ok().flatten());
 }
 
-/// Writes a snapshot, and how many bytes it has; none if the machine has gone meanwhile.
+/// Writes a snapshot and returns its size in bytes, or `None` if the state machine was replaced in the meantime.
 async fn write<M: Hosted>(runtime: &Runtime<M>) -> Result<Option<u64>, StorageError> {
     let machine = runtime.machine();
     let log = runtime.partition().log().clone();
-    // What open transactions have is in the log alone: a load reads that anew.
+    // Records of open transactions are not in the snapshot, so a load must replay the log from the first of them.
     let mut writer = log.begin_snapshot(runtime.partition().first_open()).await?;
     let mut after = None;
     loop {

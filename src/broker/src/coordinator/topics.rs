@@ -1,4 +1,4 @@
-//! The topics as a coordinator sees them.
+//! The coordinators' view of topic metadata.
 
 use tailwater_coordinator::{TopicInfo, Topics};
 use uuid::Uuid;

@@ -1,5 +1,5 @@
-//! Who waits for a reply: on the coordinator's side, and on the side of a connection whose group
-//! has its coordinator on another shard.
+//! Tracks requests that await a coordinator reply, both on the coordinator's shard and on the shard that forwarded
+//! them.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -8,18 +8,17 @@ use std::rc::Rc;
 use tailwater_coordinator::Trouble;
 use tailwater_shards::sync::Notify;
 
-/// What a coordinator answers, or why it cannot.
+/// A coordinator's reply, or the reason why it could not handle the request.
 pub(crate) type Answer<R> = Result<R, Trouble>;
 
-/// An answer, and the offset of the coordinator's partition below which all has to be durable before it may
-/// leave.
+/// A reply, with the offset up to which the coordinator's log must be durable before it is sent.
 #[derive(Debug)]
 pub(crate) struct Settled<R> {
     pub(crate) answer: Answer<R>,
     pub(crate) durable: Option<i64>,
 }
 
-/// Where one answer arrives.
+/// A one-shot slot for a reply.
 pub(crate) struct Slot<R> {
     settled: RefCell<Option<Settled<R>>>,
     bell: Notify,
@@ -35,18 +34,18 @@ impl<R> Default for Slot<R> {
 }
 
 impl<R> Slot<R> {
-    /// Puts the answer in. The first one counts.
+    /// Stores the reply and wakes the waiter. Only the first reply is kept.
     pub(crate) fn settle(&self, settled: Settled<R>) {
         self.settled.borrow_mut().get_or_insert(settled);
         self.bell.notify_all();
     }
 
-    /// The answer, if it is there.
+    /// Takes the reply if it has arrived.
     pub(crate) fn take(&self) -> Option<Settled<R>> {
         self.settled.borrow_mut().take()
     }
 
-    /// Waits for the answer.
+    /// Waits for the reply.
     pub(crate) async fn settled(&self) -> Settled<R> {
         loop {
             let rung = self.bell.notified();
@@ -58,7 +57,7 @@ impl<R> Slot<R> {
     }
 }
 
-/// Those who wait, by a number that is used once. Bounded: one more than may wait is refused.
+/// A bounded table of pending requests, keyed by IDs that are never reused.
 pub(crate) struct Waiting<R> {
     slots: RefCell<BTreeMap<u64, Rc<Slot<R>>>>,
     last: RefCell<u64>,
@@ -74,7 +73,7 @@ impl<R> Waiting<R> {
         }
     }
 
-    /// Has somebody wait; `None` if as many wait as may.
+    /// Registers a request and returns its ID and slot, or `None` if the table is full.
     pub(crate) fn begin(&self) -> Option<(u64, Rc<Slot<R>>)> {
         let mut slots = self.slots.borrow_mut();
         if slots.len() >= self.max {
@@ -87,7 +86,7 @@ impl<R> Waiting<R> {
         Some((*last, slot))
     }
 
-    /// Answers one that waits; nobody if it has gone.
+    /// Completes a request. Does nothing if it was cancelled.
     pub(crate) fn settle(&self, number: u64, settled: Settled<R>) {
         let slot = self.slots.borrow_mut().remove(&number);
         if let Some(slot) = slot {
@@ -95,12 +94,12 @@ impl<R> Waiting<R> {
         }
     }
 
-    /// Forgets one that has gone; whether it was still waiting.
+    /// Cancels a request. Returns whether it was still pending.
     pub(crate) fn forget(&self, number: u64) -> bool {
         self.slots.borrow_mut().remove(&number).is_some()
     }
 
-    /// Answers all who wait with the same refusal.
+    /// Fails all pending requests with the same error.
     pub(crate) fn refuse_all(&self, trouble: Trouble) {
         for slot in self.slots.take().into_values() {
             slot.settle(Settled {
@@ -110,7 +109,7 @@ impl<R> Waiting<R> {
         }
     }
 
-    /// How many wait.
+    /// Returns the number of pending requests.
     #[cfg(test)]
     pub(crate) fn len(&self) -> usize {
         self.slots.borrow().len()
@@ -135,7 +134,7 @@ mod tests {
         let (second, slot) = waiting.begin().unwrap();
         assert!(waiting.begin().is_none());
         assert!(waiting.forget(first) && !waiting.forget(first));
-        assert!(waiting.begin().is_some(), "who leaves makes room");
+        assert!(waiting.begin().is_some(), "a cancelled request frees its slot");
         waiting.settle(second, refusal());
         assert!(slot.take().is_some());
         assert_eq!(waiting.len(), 1);

@@ -1,10 +1,11 @@
-//! What an owner posts of a partition's end, for readers on other shards that keep up.
+//! A lock-free snapshot of a partition's offsets and newest batches, for caught-up consumers on other shards.
 //!
-//! Without it each record costs such a reader two questions to the owner, each of which wakes both shards: one for
-//! the record, and one to hear that there is no other.
+//! Without it, each record costs such a consumer two cross-shard requests, each of which wakes both shards: one to read
+//! the record and one to learn that there are no more.
 //!
-//! Invariants: the owner posts before it marks a watch or acknowledges a record, and takes the notice down while the
-//! partition is out of service. A notice answers only what the owner would answer alike; anything else is asked.
+//! Invariants: the owning shard publishes before it signals a watch or acknowledges a record, and invalidates the
+//! snapshot while the partition is offline. The snapshot serves a read only if the owner would return the same result;
+//! all other reads go to the owner.
 
 use super::read::{ReadOutcome, ReadPart};
 use crate::offsets::Isolation;
@@ -14,14 +15,14 @@ use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The most records that a notice holds: a copy, for each partition that another shard watches.
+/// The most record bytes in a snapshot. They are copied for each partition that another shard watches.
 const RECORD_BYTES_MAX: usize = 2048;
 
-/// See the module.
+/// The shared cell through which a partition's owner publishes its latest tail snapshot.
 #[derive(Debug, Default)]
 pub(crate) struct Bulletin {
     notice: ArcSwapOption<Notice>,
-    /// For the partition's figures.
+    /// Bytes served from snapshots, for the partition's statistics.
     pub(crate) read_bytes: AtomicU64,
 }
 
@@ -33,12 +34,12 @@ struct Notice {
     high_watermark: i64,
     /// All batches from this offset up to the high watermark.
     records: Option<(i64, Bytes)>,
-    /// No transaction among them is open or aborted.
+    /// Whether `records` contains no open or aborted transaction.
     are_committed: bool,
 }
 
 impl Bulletin {
-    /// Posts where the partition stands. So many bytes have just become visible, from the offset `from` on.
+    /// Publishes the partition's current offsets, after `bytes` bytes from offset `from` have become visible.
     pub(crate) fn post(&self, partition: &Partition, from: i64, bytes: u64) {
         let (log, log_start) = (partition.log(), partition.log_start());
         let (end, stable) = (
@@ -51,7 +52,7 @@ impl Bulletin {
         };
         let read = read.and_then(Result::ok);
         let read = read.filter(|read| read.next == end && read.bytes > 0);
-        // Only now: the read may have found damage.
+        // Check health after the read, which may have detected corruption.
         if log.health().is_err() {
             return self.take_down();
         }
@@ -67,12 +68,12 @@ impl Bulletin {
         })));
     }
 
-    /// Readers ask the owner until the next notice.
+    /// Invalidates the snapshot, so that reads go to the owner until the next one is published.
     pub(crate) fn take_down(&self) {
         self.notice.store(None);
     }
 
-    /// What the owner would answer, if the notice says that within so many bytes.
+    /// Serves a read of at most `bytes_max` bytes from the snapshot. Returns `None` if the owner must be asked.
     pub(super) fn read(
         &self,
         part: &ReadPart,

@@ -1,4 +1,4 @@
-//! A fetch from its beginning to its answer, and what the fetches of a shard share.
+//! The entry point for Fetch requests, and the state shared by all fetches of a shard.
 
 use super::memory::{HeldReply, ReplyMemory};
 use super::rounds::{Terms, answer, find};
@@ -15,15 +15,15 @@ use std::rc::Rc;
 use tailwater_shards::sync::Semaphore;
 use tailwater_shards::{ShardId, YieldBudget, now};
 
-/// How many fetches of a shard may be forwarded to their sessions' shards at once: each may park
-/// there, and hold its credit as long. One more is told that its session is not found, so its
-/// client begins a new one, here.
+/// Limit on fetches that a shard forwards concurrently to the shards that hold their sessions. Each may wait there and
+/// holds a mesh credit meanwhile. Further fetches get FETCH_SESSION_ID_NOT_FOUND, so that the client creates a new
+/// session on this shard.
 pub(crate) const FORWARDED_FETCHES_MAX: u64 = 64;
 
-/// A shard's reply memory, unless something else is said.
+/// A shard's response memory limit until one is configured.
 const REPLY_BYTES_DEFAULT: u64 = 256 << 20;
 
-/// What the fetches of a shard share.
+/// The state shared by all fetches of a shard.
 pub(crate) struct Fetches {
     pub(super) sessions: RefCell<SessionCache>,
     forwarded: Semaphore,
@@ -41,19 +41,19 @@ impl Fetches {
         }
     }
 
-    /// See [`crate::Broker::bound_replies`].
+    /// Divides `bytes_max` between fetch sessions (a sixteenth) and response memory.
     pub(crate) fn bound(&self, bytes_max: u64) {
         let sessions = bytes_max / 16;
         self.sessions.borrow_mut().bound(sessions);
         self.memory.replace(ReplyMemory::new(bytes_max - sessions));
     }
 
-    /// What fetched records may hold.
+    /// Returns the memory budget for fetched records.
     pub(crate) fn memory(&self) -> ReplyMemory {
         self.memory.borrow().clone()
     }
 
-    /// A number for a set of watches that no other set of any shard has.
+    /// Returns a watch set ID that is unique across all shards.
     pub(super) fn next_watch_set(&self) -> u64 {
         self.watch_set_last.update(|last| last + 1);
         self.watch_set_last.get()
@@ -64,8 +64,8 @@ impl Fetches {
     }
 }
 
-/// Answers a fetch, with the reply memory that its records hold; one whose session lives on
-/// another shard is forwarded there if that is within reach, else its session is not found.
+/// Handles a fetch and returns the response with the memory reserved for its records. A fetch whose session is on
+/// another shard is forwarded there if `reach` allows; otherwise its session is not found.
 pub(crate) async fn fetch(
     broker: &Rc<Inner>,
     reach: Reach,
@@ -75,7 +75,7 @@ pub(crate) async fn fetch(
     let home = SessionCache::home(request.session_id, broker.shards);
     if request.session_id != 0 && home != broker.shard && reach.covers(broker, home) {
         let mut outcome = forward(broker, home, request).await;
-        // Few are forwarded at once. What they brought is memory of that shard: it is copied.
+        // Copy the records, which are in the other shard's memory. The limit on forwarded fetches bounds this.
         let bytes = copy_records(&mut outcome);
         let held = broker.fetches.memory().reserve(bytes, lags()).await;
         return (outcome, Some(held));
@@ -107,7 +107,7 @@ async fn forward(broker: &Rc<Inner>, home: ShardId, request: FetchRequest) -> Fe
     let sent = now();
     let answer = broker.call(home, ShardRequest::Fetch(Box::new(request)));
     match answer.await {
-        // It parked there: only the way to that shard and back was in the mesh.
+        // Subtract the time spent on the other shard, so that only the round trip counts as cross-shard time.
         Ok(ShardReply::Fetched(outcome, took)) => FetchOutcome {
             away: (now() - sent).saturating_sub(took) + outcome.away,
             ..*outcome

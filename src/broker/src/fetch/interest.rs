@@ -1,8 +1,8 @@
-//! The partitions that a fetch is about: those of one request, or a session's standing ones.
+//! The partitions of a fetch: those of one request, or those cached in a fetch session.
 //!
-//! Owns which partitions there are, which of them are ready to be looked at, and the set through
-//! which owners say so. Invariant: a partition that is not ready has a watch at its owner which was
-//! registered before the owner was last asked, so whatever came since has marked it.
+//! Tracks which partitions are ready to be read, and owns the ready set through which their owning shards signal new
+//! data. Invariant: a partition that is not ready has a watch on its owner that was registered before the last read, so
+//! any later append marks it ready.
 
 use super::{Bulletin, FetchPartition};
 use crate::Parts;
@@ -14,47 +14,47 @@ use std::sync::Arc;
 use tailwater_shards::{Marker, ReadySet};
 use tailwater_storage::TopicPartition;
 
-/// A partition of a fetch.
+/// The fetch state of one partition.
 #[derive(Debug)]
 pub(super) struct Slot {
-    /// As last asked for.
+    /// The most recent request for the partition.
     pub(super) wanted: FetchPartition,
-    /// What the last answer told, -1 for nothing: an incremental answer repeats only changes.
+    /// The offsets in the last response (-1 if none). An incremental response includes only changes.
     pub(super) told_high_watermark: i64,
     pub(super) told_log_start: i64,
     /// The partition that a watch is registered for.
     pub(super) watched: Option<TopicPartition>,
-    /// That partition's, if another shard owns it.
+    /// The watched partition's tail snapshot, if another shard owns it.
     pub(super) bulletin: Option<Arc<Bulletin>>,
-    /// The name of a topic wanted by its id, since it was first found: a session outlives the topic.
+    /// The topic's name, saved when its ID is first resolved, because a session can outlive the topic.
     pub(super) topic_name: Option<Arc<str>>,
     ready: bool,
 }
 
-/// The partitions of a fetch, and who is ready.
+/// The partitions of a fetch and their readiness.
 pub(super) struct Interest {
-    /// Distinguishes its watches from others' at the owners.
+    /// The watch set ID, which identifies this fetch's watches on the owning shards.
     pub(super) id: u64,
-    /// None while nothing was watched: most fetches find enough at once.
+    /// Allocated on the first watch, because most fetches find enough data immediately.
     set: Option<Rc<ReadySet>>,
     set_slots: usize,
-    /// At most as many as the set has slots, when anything is watched.
+    /// The partitions. While anything is watched, there are no more of them than the ready set has slots.
     slots: Parts<Option<Slot>>,
     free: Vec<usize>,
-    /// Where each partition is, once there are more than [`FEW`] slots.
+    /// The slot index of each partition; maintained only above [`FEW`] slots.
     places: BTreeMap<(TopicKey, i32), usize>,
-    /// Those to look at, in the order to serve them. May name slots that are not ready any more.
+    /// The slots to read, in serving order. May include slots that are no longer ready.
     ready: Places,
 }
 
-/// Places of partitions, in an order.
+/// An ordered list of slot indexes.
 pub(super) type Places = SmallVec<[usize; 4]>;
 
-/// So many slots are looked through for a partition.
+/// Up to this many slots, partitions are looked up by linear search.
 const FEW: usize = 8;
 
 impl Interest {
-    /// The partitions of a request, all ready. Of one named twice, the last counts, as in Kafka.
+    /// Creates the set with all partitions ready. As in Kafka, the last entry of a repeated partition wins.
     pub(super) fn new(id: u64, partitions: Parts<FetchPartition>) -> Self {
         let mut interest = Self {
             id,
@@ -75,7 +75,7 @@ impl Interest {
         self.slots.len() - self.free.len()
     }
 
-    /// The set through which owners say what is ready.
+    /// Returns the ready set through which owning shards signal new data.
     pub(super) fn set(&mut self) -> Rc<ReadySet> {
         let slots = self.set_slots;
         let set = self
@@ -102,7 +102,7 @@ impl Interest {
         self.slots.get_mut(place).and_then(Option::as_mut)
     }
 
-    /// All partitions, in the order they came.
+    /// Returns all partitions with their slot indexes, in slot order.
     pub(super) fn slots(&self) -> impl Iterator<Item = (usize, &Slot)> {
         self.slots
             .iter()
@@ -110,17 +110,17 @@ impl Interest {
             .filter_map(|(place, slot)| slot.as_ref().map(|slot| (place, slot)))
     }
 
-    /// The partitions that watches are registered for.
+    /// Returns the partitions that have a registered watch.
     pub(super) fn watched(&self) -> Vec<TopicPartition> {
         self.slots().filter_map(|(_, slot)| slot.watched).collect()
     }
 
-    /// Adds a partition or takes over what it is asked for now. Either way it is ready.
+    /// Adds a partition or updates its request, and marks it ready.
     pub(super) fn put(&mut self, wanted: FetchPartition) {
         let place = match self.place_of(&wanted.topic, wanted.partition) {
             Some(place) => {
                 let slot = self.slots[place].as_mut();
-                slot.expect("a place that is found is taken").wanted = wanted;
+                slot.expect("indexed slot is occupied").wanted = wanted;
                 place
             }
             None => self.take_in(wanted),
@@ -154,12 +154,12 @@ impl Interest {
         place
     }
 
-    /// Takes a partition out. What watches it has to be told, if anything does.
+    /// Removes a partition. Returns it if it has a watch, which the caller must unregister.
     pub(super) fn forget(&mut self, topic: &TopicKey, partition: i32) -> Option<TopicPartition> {
         let place = self.place_of(topic, partition)?;
         self.places.remove(&(topic.clone(), partition));
         let slot = self.slots[place].take();
-        let slot = slot.expect("a place that is found is taken");
+        let slot = slot.expect("indexed slot is occupied");
         self.free.push(place);
         slot.watched
     }
@@ -174,7 +174,7 @@ impl Interest {
         }
     }
 
-    /// It has nothing to say until its owner marks it.
+    /// Marks a partition as having nothing to return until its owner signals it.
     pub(super) fn make_idle(&mut self, place: usize) {
         if let Some(slot) = self.slots.get_mut(place).and_then(Option::as_mut) {
             slot.ready = false;
@@ -185,7 +185,7 @@ impl Interest {
         SmallVec::from_elem(false, self.slots.len())
     }
 
-    /// These were served: the others come first next time, as in Kafka's sessions.
+    /// Moves the served partitions to the end of the order, as Kafka's fetch sessions do for fairness.
     pub(super) fn serve_last(&mut self, served: &[usize]) {
         if self.slots.len() == 1 {
             return served.iter().for_each(|place| self.make_ready(*place));
@@ -203,7 +203,7 @@ impl Interest {
         }
     }
 
-    /// Takes what owners marked, and gives all that are ready, in the order to serve them.
+    /// Collects the owners' signals and returns all ready slots in serving order.
     pub(super) fn take_ready(&mut self) -> Places {
         self.fit_set();
         if let Some(set) = self.set.clone() {
@@ -214,7 +214,7 @@ impl Interest {
         self.ready
             .retain(|place| slots[*place].as_ref().is_some_and(|slot| slot.ready));
         if self.ready.len() > 1 {
-            // A slot that was freed and taken again may stand in it twice.
+            // A slot that was freed and reused may be listed twice.
             let mut seen = self.false_for_each_slot();
             self.ready
                 .retain(|place| !std::mem::replace(&mut seen[*place], true));
@@ -222,7 +222,7 @@ impl Interest {
         self.ready.clone()
     }
 
-    /// The marker for a slot that is not watched as that partition yet.
+    /// Returns the marker to register for a slot, or `None` if the slot already watches `tp`.
     pub(super) fn watch(&mut self, place: usize, tp: TopicPartition) -> Option<Marker> {
         let slot = self.slots.get_mut(place).and_then(Option::as_mut)?;
         if slot.watched == Some(tp) {
@@ -232,8 +232,8 @@ impl Interest {
         Some(self.set().marker(place))
     }
 
-    /// A set has a fixed number of slots: when there are more, a larger one takes its place, and
-    /// everything has to be watched anew. Markers of the old one are dead.
+    /// Replaces the fixed-size ready set with a larger one when the slots outgrow it. The old set's markers become
+    /// dead, so all partitions must be watched again.
     fn fit_set(&mut self) {
         if self.slots.len() <= self.set_slots {
             return;

@@ -1,4 +1,4 @@
-//! One look at the partitions of a fetch: what their owners have now.
+//! One read pass over the ready partitions of a fetch, across their owning shards.
 
 use super::interest::{Interest, Slot};
 use super::looked::Looked;
@@ -15,21 +15,20 @@ use std::rc::Rc;
 use tailwater_shards::ShardId;
 use tailwater_storage::TopicPartition;
 
-/// What a look may take.
+/// The amount and source of the data that a read pass may return.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Takes {
-    /// What there is, within memory that is reserved; the first that has anything gets a batch
-    /// whatever its size.
+    /// Reads up to the reserved memory. The first partition with data returns one batch regardless of its size.
     All,
-    /// What memory has, to be copied. Nothing is read from the disk: a little lies there in what is
-    /// large, and nothing bounds how many read at once.
+    /// Reads a small amount from the cache, to be copied, without reserved memory. The disk is not read, because even a
+    /// small disk read needs a large buffer and nothing would limit how many run at once.
     Little,
 }
 
-/// What one owner is asked for, with the places in the interest.
+/// The reads for one shard, each with its slot index.
 type Share = Parts<(usize, ReadPart)>;
 
-/// The owners of what is looked at, each once.
+/// The reads of one pass, grouped by owning shard.
 type Shares = Parts<(ShardId, Share)>;
 
 fn share_of(shares: &mut Shares, owner: ShardId) -> &mut Share {
@@ -41,10 +40,9 @@ fn share_of(shares: &mut Shares, owner: ShardId) -> &mut Share {
     &mut shares[at].1
 }
 
-/// Looks at the ready partitions: own ones directly, each other owner with one message,
-/// unless its bulletins answer. `None` when
-/// [`Takes::Little`] leaves nothing for the first that has anything: it has waited for its turn
-/// longest, and must not starve behind others.
+/// Reads the ready partitions: local ones directly, and remote ones from their tail snapshots or with one message per
+/// shard. Returns `None` if [`Takes::Little`] cannot serve the first partition that has data, which has waited longest
+/// and must not be starved by the others.
 pub(super) async fn look(
     broker: &Rc<Inner>,
     interest: &RefCell<Interest>,
@@ -56,7 +54,7 @@ pub(super) async fn look(
     let image = broker.image();
     let ready = interest.borrow_mut().take_ready();
     let mut found = Parts::with_capacity(ready.len());
-    // Half stays for the partitions that lag.
+    // Tail snapshots may use half of the limit; the rest is left for lagging partitions.
     let shares = share_out(
         broker,
         interest,
@@ -79,7 +77,7 @@ pub(super) async fn look(
         standing: terms.standing,
         parts,
     };
-    // Each owner reads its share of what may be answered, so that all together read no more.
+    // Split the byte limit between the owning shards, so that together they do not exceed it.
     let owners = shares.len().max(1);
     let slack_max = SLACK_BYTES / owners;
     let request_of = |parts| {
@@ -94,11 +92,11 @@ pub(super) async fn look(
     ask_all(broker, terms, shares, request_of, &mut found).await;
     let mut looked = Looked::new(found);
     let found = looked.bytes();
-    assert!(owners == 1 || found <= bytes_max, "read more than asked");
+    assert!(owners == 1 || found <= bytes_max, "read exceeded the fetch's byte limit");
     if takes == Takes::Little && starved_first(&ready, &looked).is_some() {
         return None;
     }
-    // One that has gone meanwhile leaves its turn to the next; each is asked once more at most.
+    // If the starved partition has been deleted meanwhile, move on to the next. Each is read at most once more.
     while first_batch && let Some(place) = starved_first(&ready, &looked) {
         let part = part_of(broker, terms, &image, interest, place, false);
         let outcome = match part {
@@ -121,8 +119,8 @@ pub(super) async fn look(
     Some(looked)
 }
 
-/// What each owner has to be asked. Parts that are refused, or that bulletins answer within so many bytes together,
-/// are `found` at once.
+/// Groups the reads by owning shard. Reads that fail immediately, or that tail snapshots serve within a total of
+/// `posted_bytes_max`, are added to `found` instead.
 fn share_out(
     broker: &Inner,
     interest: &RefCell<Interest>,
@@ -148,7 +146,7 @@ fn share_out(
     shares
 }
 
-/// What the owner has posted of a part, if that answers it.
+/// Serves a read from the partition's tail snapshot, if possible.
 fn posted(
     interest: &RefCell<Interest>,
     place: usize,
@@ -164,8 +162,8 @@ fn posted(
         .read(part, terms.isolation, bytes_max)
 }
 
-/// The first that has anything, if not a batch of it fitted its owner's share. It gets one whatever
-/// its size: nobody starves behind others.
+/// Returns the first partition with data if not even one of its batches fit in its shard's byte limit. That partition
+/// is then read again without the limit, to prevent starvation.
 fn starved_first(ready: &[usize], looked: &Looked) -> Option<usize> {
     let mut found = ready
         .iter()
@@ -174,7 +172,7 @@ fn starved_first(ready: &[usize], looked: &Looked) -> Option<usize> {
     first.starved.then_some(place)
 }
 
-/// Asks each owner for its share, then waits for all of them.
+/// Sends each owning shard its reads, then waits for all results.
 async fn ask_all(
     broker: &Rc<Inner>,
     terms: &Terms,
@@ -182,7 +180,7 @@ async fn ask_all(
     request: impl Fn(Parts<ReadPart>) -> ReadRequest,
     found: &mut Parts<(usize, ReadOutcome)>,
 ) {
-    // The others first, and their answers last: they work while this shard does.
+    // Send to remote shards first and collect their results last, so that they work in parallel with this shard.
     shares.sort_unstable_by_key(|(owner, _)| *owner == broker.shard);
     let is_away = shares
         .first()
@@ -218,8 +216,8 @@ async fn ask(broker: &Rc<Inner>, owner: ShardId, request: ReadRequest) -> Readin
     Reading::Right(outcomes.boxed_local())
 }
 
-/// The part for the owner, with the marker if it is to be watched and is not yet; or what is
-/// answered without asking one.
+/// Builds the read for the owning shard, with a marker if the partition is to be watched and is not yet. Returns the
+/// outcome as an error if it is known without a read.
 fn part_of(
     broker: &Inner,
     terms: &Terms,
@@ -229,7 +227,7 @@ fn part_of(
     watch: bool,
 ) -> Result<ReadPart, Box<ReadOutcome>> {
     let mut interest = interest.borrow_mut();
-    let slot = interest.slot_mut(place).expect("a ready place is taken");
+    let slot = interest.slot_mut(place).expect("ready slot is occupied");
     let refused = |error| Box::new(ReadOutcome::failed(error));
     let topic = image.topic_by_key(&slot.wanted.topic);
     let topic = topic.ok_or_else(|| refused(why_gone(image, slot)))?;
@@ -241,7 +239,7 @@ fn part_of(
     }
     let tp = TopicPartition::new(topic.id, slot.wanted.partition);
     if !terms.reach.covers_partition(broker, tp) {
-        // Nobody is watched there: the error is told again until the partition is not asked for.
+        // No watch is registered, so the error repeats until the client removes the partition.
         return Err(Box::new(ReadOutcome {
             leader_epoch: Some(broker.leader_epoch(topic, tp.partition)),
             ..ReadOutcome::failed(BrokerError::NotLeaderOrFollower)
@@ -260,8 +258,8 @@ fn part_of(
     Ok(ReadPart { watch, ..part })
 }
 
-/// What is told of a topic that does not exist. Of one that was found by its id before, Kafka tells
-/// what has become of its name: another topic may have it now.
+/// Returns the error for a missing topic. As in Kafka, a topic ID that resolved earlier gives INCONSISTENT_TOPIC_ID if
+/// another topic now has its name.
 fn why_gone(image: &MetadataImage, slot: &Slot) -> BrokerError {
     let successor = match (&slot.wanted.topic, &slot.topic_name) {
         (TopicKey::Name(_), _) => None,
@@ -276,8 +274,7 @@ fn why_gone(image: &MetadataImage, slot: &Slot) -> BrokerError {
     }
 }
 
-/// A batch that came whatever its size may take the place of others: they are read again when their
-/// turn comes.
+/// Drops the records of partitions that no longer fit after an oversized first batch. A later fetch reads them.
 fn keep_within(ready: &[usize], looked: &mut Looked, bytes_max: usize) {
     let mut total = 0;
     for place in ready {

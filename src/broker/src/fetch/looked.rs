@@ -1,16 +1,16 @@
-//! What was found of a fetch's partitions, by their places in the interest.
+//! The read results of a fetch's partitions, keyed by slot index.
 
 use super::read::ReadOutcome;
 use crate::Parts;
 
-/// One outcome a place, in their order.
+/// One read result per slot, sorted by slot index.
 #[derive(Default)]
 pub(super) struct Looked {
     found: Parts<(usize, ReadOutcome)>,
 }
 
 impl Looked {
-    /// Each place once, in any order.
+    /// Collects results given in any order. Each slot must occur at most once.
     pub(super) fn new(mut found: Parts<(usize, ReadOutcome)>) -> Self {
         found.sort_unstable_by_key(|(place, _)| *place);
         Self { found }
@@ -44,12 +44,12 @@ impl Looked {
         self.found.iter_mut().map(|(_, outcome)| outcome)
     }
 
-    /// The bytes of all records.
+    /// Returns the total record bytes.
     pub(super) fn bytes(&self) -> usize {
         self.values().map(|outcome| outcome.bytes).sum()
     }
 
-    /// Lets go of the records: the next round finds them again.
+    /// Drops the records; the next read pass reads them again.
     pub(super) fn forget_records(&mut self) {
         for outcome in self.values_mut() {
             outcome.records = Parts::new();
@@ -57,7 +57,7 @@ impl Looked {
         }
     }
 
-    /// Takes over what was found since: of a place that was looked at again the later outcome counts.
+    /// Merges the results of a later read pass, which replace earlier results for the same slot.
     pub(super) fn update(&mut self, later: Looked) {
         if self.iter().all(|(place, _)| later.get(*place).is_some()) {
             *self = later;
@@ -65,7 +65,7 @@ impl Looked {
         }
         let earlier = std::mem::replace(&mut self.found, later.found);
         self.found.extend(earlier);
-        // Stable: the later one stays first.
+        // The sort is stable, so the later result stays first.
         self.found.sort_by_key(|(place, _)| *place);
         self.found.dedup_by_key(|(place, _)| *place);
     }

@@ -1,19 +1,17 @@
-//! The memory that fetched records, and other large replies, may hold between the log and the
-//! socket.
+//! A shard's memory budget for fetched records and other large responses, between the log and the socket.
 //!
-//! Owns one shard's budget for it, and who waits for some. It must not know connections: whoever
-//! sends a reply keeps its [`HeldReply`] until the last byte has left, and shrinks it when it has
-//! copied what is left to memory of exactly that size.
+//! This module must not depend on connections. The sender of a response keeps its [`HeldReply`] until the last byte is
+//! written, and shrinks it after copying the remainder into an exactly sized buffer.
 //!
-//! A fetch reserves right before it reads, and holds nothing while it parks or waits. What it then
-//! keeps is counted by allocation: a slice keeps the whole commit or chunk that it lies in.
+//! A fetch reserves memory right before it reads and holds none while it waits. Retained records are charged by
+//! allocation, because a slice keeps its whole WAL batch or read chunk alive.
 //!
-//! Readers that keep up and readers that lag (what was sent to them before has not been taken)
-//! have a half each, first come, first served: who does not read cannot take the memory of who
-//! does. At the bound a fetch waits, which is counted; whoever waits gives up by being dropped.
-//! Who keeps up waits only if there is something to read for it, and no batch as small as
-//! [`FETCH_BYTES_FREE`]: so a crowd in the line does not hold up those who read little.
-//! Invariant: nobody waits while holding a part, so those who hold can always finish or be closed.
+//! The budget has two FIFO halves: one for clients that keep up, and one for lagging clients, which have not read
+//! earlier responses yet. Clients that do not read thus cannot starve those that do. At the limit a fetch waits, which
+//! is counted in a metric; dropping the future cancels the wait. A client that keeps up waits only if it has data to
+//! read and no batch fits in [`FETCH_BYTES_FREE`], so a long queue does not delay small reads.
+//!
+//! Invariant: no task waits for memory while holding some, so every holder can finish or be closed.
 
 use crate::Parts;
 use bytes::Bytes;
@@ -22,22 +20,22 @@ use std::rc::Rc;
 use tailwater_shards::sync::{Budget, Permit, Semaphore};
 use tailwater_shards::{Counter, count};
 
-/// What a reply may keep alive beyond its bytes: the rest of one commit. Slices that would keep
-/// more are copied as they are read.
+/// The memory that a response may keep alive beyond its own bytes: the rest of one WAL batch. Slices that would retain
+/// more are copied when read.
 pub(crate) const SLACK_BYTES: usize = 512 << 10;
 
-/// Reserved for any fetch, so that a batch of the default `message.max.bytes` fits at once.
+/// The minimum reservation of a fetch, so that a batch of the default `message.max.bytes` fits on the first attempt.
 pub(crate) const FETCH_BYTES_MIN: usize = 1 << 20;
 
-/// Records that a fetch of a reader who keeps up may have without any: they are copied, and the
-/// connection's own, as other small replies are.
+/// Record bytes that a fetch may return without a reservation if its client keeps up. They are copied and charged to
+/// the connection, like other small responses.
 pub const FETCH_BYTES_FREE: usize = 4 << 10;
 
-/// What one fetch may reserve of its half, as a divisor, so that a large one leaves room for
-/// others. A single larger batch may take all of it.
+/// A fetch reserves at most this fraction (as a divisor) of its half, to leave memory for others. A single larger batch
+/// may take the whole half.
 const FETCH_DIVISOR: u64 = 4;
 
-/// One shard's budget. Clones are the same one.
+/// A shard's response memory budget. Clones share the same budget.
 #[derive(Clone, Debug)]
 pub struct ReplyMemory {
     budget: Budget,
@@ -45,16 +43,16 @@ pub struct ReplyMemory {
     queued: Rc<[Queue; 2]>,
 }
 
-/// Those who wait for their turn to ask for memory of a half, and what they are expected to want.
+/// The number and estimated bytes of the requests that are queued before they reserve from one half.
 #[derive(Debug, Default)]
 struct Queue {
     count: Cell<usize>,
     bytes: Cell<u64>,
 }
 
-/// Somebody who waits for a turn to ask for memory, until this is dropped.
+/// Guard that counts a request as queued for response memory until it is dropped.
 #[derive(Debug)]
-#[must_use = "it waits no more when this is dropped"]
+#[must_use = "dropping the guard leaves the queue"]
 pub struct Queued {
     queued: Rc<[Queue; 2]>,
     lags: bool,
@@ -70,7 +68,7 @@ impl Drop for Queued {
 }
 
 impl ReplyMemory {
-    /// A budget of that many bytes; never less than what two fetches of one batch each take.
+    /// Creates a budget of `bytes_max` bytes, raised if necessary to fit two single-batch fetches.
     #[must_use]
     pub fn new(bytes_max: u64) -> Self {
         let half = (bytes_max / 2).max((FETCH_BYTES_MIN + SLACK_BYTES) as u64);
@@ -81,8 +79,8 @@ impl ReplyMemory {
         }
     }
 
-    /// How many wait for memory of readers that lag, or of the others, and for how many bytes together. Those
-    /// who wait for a turn count as soon as anybody waits for memory.
+    /// Returns the number of waiters and the bytes they need, in the half selected by `lags`. Queued requests are
+    /// included only while at least one request is waiting for memory.
     #[must_use]
     pub fn waiters(&self, lags: bool) -> (usize, u64) {
         let half = usize::from(lags);
@@ -96,7 +94,7 @@ impl ReplyMemory {
         }
     }
 
-    /// Joins those who wait for a turn to ask for about that much.
+    /// Registers a queued request that will later reserve about `bytes`.
     pub fn queue(&self, bytes: u64, lags: bool) -> Queued {
         let queue = &self.queued[usize::from(lags)];
         queue.count.set(queue.count.get() + 1);
@@ -108,39 +106,39 @@ impl ReplyMemory {
         }
     }
 
-    /// The most that one reply may hold.
+    /// Returns the most bytes that one response may reserve.
     #[must_use]
     pub fn reply_bytes_max(&self) -> u64 {
         self.half
     }
 
-    /// Bytes held and reserved.
+    /// Returns the bytes currently reserved.
     #[must_use]
     pub fn held(&self) -> u64 {
         let held = |half| self.half - self.budget.free(half);
         held(0) + held(1)
     }
 
-    /// Ends once somebody waits.
+    /// Completes when a request is waiting for memory.
     pub async fn is_waited_for(&self) {
         self.budget.is_waited_for().await;
     }
 
-    /// Bytes to reserve for a fetch that asks for `bytes_max` of records.
+    /// Returns the bytes to reserve for a fetch of up to `bytes_max` record bytes.
     pub(crate) fn reservation(&self, bytes_max: usize) -> u64 {
         let share = (self.half / FETCH_DIVISOR).max(FETCH_BYTES_MIN as u64);
         let wanted = (bytes_max as u64).clamp(FETCH_BYTES_MIN as u64, share);
         (wanted + SLACK_BYTES as u64).min(self.half)
     }
 
-    /// That many bytes, or all there are if it is more, unless they have to be waited for.
+    /// Reserves `bytes`, capped at one half of the budget, if that is possible without waiting.
     pub(crate) fn try_reserve(&self, bytes: u64, lags: bool) -> Option<HeldReply> {
         let half = usize::from(lags);
         let permit = self.budget.try_take(half, bytes.min(self.half))?;
         Some(HeldReply { lags, permit })
     }
 
-    /// Waits for that many bytes, or all there are if it is more.
+    /// Reserves `bytes`, capped at one half of the budget, waiting if necessary.
     pub async fn reserve(&self, bytes: u64, lags: bool) -> HeldReply {
         if let Some(held) = self.try_reserve(bytes, lags) {
             return held;
@@ -150,47 +148,46 @@ impl ReplyMemory {
         HeldReply { lags, permit }
     }
 
-    /// Whether that is all a fetch could ever have.
+    /// Returns whether `held` is the largest possible reservation.
     pub(crate) fn is_all(&self, held: &HeldReply) -> bool {
         held.bytes() >= self.half
     }
 }
 
-/// Reply memory held until this is dropped.
+/// A reservation of response memory, released on drop.
 #[derive(Debug)]
-#[must_use = "the memory is free for others when this is dropped"]
+#[must_use = "dropping the reservation releases the memory"]
 pub struct HeldReply {
     lags: bool,
     permit: Permit,
 }
 
 impl HeldReply {
-    /// Whether it is of the half of readers that lag.
+    /// Returns whether the reservation is in the half for lagging clients.
     #[must_use]
     pub fn lags(&self) -> bool {
         self.lags
     }
 
-    /// How much.
+    /// Returns the reserved bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.permit.count()
     }
 
-    /// How much of it records may take.
+    /// Returns the part of the reservation that records may use.
     pub(super) fn record_bytes(&self) -> usize {
         let bytes = usize::try_from(self.bytes()).unwrap_or(usize::MAX);
         bytes.saturating_sub(SLACK_BYTES)
     }
 
-    /// Gives back all but `bytes` of it.
+    /// Releases all but `bytes` of the reservation.
     pub fn shrink_to(&mut self, bytes: u64) {
         self.permit.shrink_to(bytes);
     }
 }
 
-/// What the slices of one reading keep alive, on the shard that owns their memory. Those that
-/// would keep too much are copied.
+/// Tracks the allocations that one read's slices keep alive, on the shard that owns the memory.
 pub(crate) struct Kept {
     allocations: Parts<(usize, usize)>,
     slack_left: usize,
@@ -204,7 +201,7 @@ impl Kept {
         }
     }
 
-    /// The slices as they may be kept; their allocations cost `slack` beyond their own bytes.
+    /// Returns the slices, copying each one whose allocation would exceed the remaining allowance for unused bytes.
     pub(crate) fn keep(
         &mut self,
         slices: Parts<Bytes>,
@@ -215,7 +212,7 @@ impl Kept {
                 return slice;
             };
             if self.allocations.contains(&allocation) {
-                // Its slack was taken whole with the first slice.
+                // The first slice was already charged for the whole allocation.
                 return slice;
             }
             let slack = allocation.1 - slice.len();
@@ -317,7 +314,7 @@ mod tests {
         let whole = kept.keep([buffers[3].clone()].into(), allocation_of);
         assert!(
             allocation_of(&whole[0]).is_some(),
-            "a whole one keeps no more than itself"
+            "a slice of a whole buffer is not copied"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! Fetch: sessions, reads over all owners, parking until there is enough.
+//! Fetch handling: fetch sessions, reads across shards, and long polling.
 
 mod bulletin;
 mod fetches;
@@ -21,83 +21,83 @@ use tailwater_storage::AbortedTransaction;
 /// A Fetch request of a consumer.
 #[derive(Clone, Debug)]
 pub struct FetchRequest {
-    /// How long to wait for `min_bytes`.
+    /// The longest wait for `min_bytes`.
     pub max_wait: Duration,
-    /// Answer once this many bytes are there, over all partitions.
+    /// The bytes, over all partitions, at which the response is sent.
     pub min_bytes: i32,
-    /// Stop after this many bytes, but for the first batch.
+    /// The response's byte limit, which only its first batch may exceed.
     pub max_bytes: i32,
-    /// What may be seen.
+    /// The isolation level.
     pub isolation: Isolation,
-    /// 0: none. KIP-227.
+    /// The fetch session ID (KIP-227), or 0 for none.
     pub session_id: i32,
-    /// 0: a new full session; -1: no session (and end `session_id`); else the next expected.
+    /// 0 creates a session, -1 closes `session_id` and uses none; any other value must be the session's next epoch.
     pub session_epoch: i32,
-    /// The version names topics by id (13 and above).
+    /// Whether the request identifies topics by ID (version 13 and above).
     pub uses_topic_ids: bool,
-    /// The partitions wanted, or those that changed since the session's last request.
+    /// The partitions to fetch, or those that changed since the session's last request.
     pub partitions: Parts<FetchPartition>,
-    /// Partitions to take out of the session.
+    /// The partitions to remove from the session.
     pub forgotten: Vec<(TopicKey, i32)>,
 }
 
 /// One partition of a Fetch request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FetchPartition {
-    /// The topic as the request names it.
+    /// The topic's name or ID, as in the request.
     pub topic: TopicKey,
     /// The partition's index.
     pub partition: i32,
     /// The leader epoch that the caller knows, -1 for none.
     pub current_leader_epoch: i32,
-    /// The first offset wanted.
+    /// The first offset to read.
     pub fetch_offset: i64,
-    /// The epoch of the last record that the caller has, -1 for none: asks for divergence checks.
+    /// The epoch of the client's last fetched record, which enables the log divergence check; -1 for none.
     pub last_fetched_epoch: i32,
-    /// Stop after this many bytes of this partition, but for the answer's first batch.
+    /// The partition's byte limit, which only the response's first batch may exceed.
     pub max_bytes: i32,
 }
 
-/// The answer to a Fetch request.
+/// The result of a Fetch request.
 #[derive(Debug, Default)]
 pub struct FetchOutcome {
-    /// Set: the whole request failed, and nothing else matters.
+    /// The top-level error. If set, the other fields are meaningless.
     pub error: Option<BrokerError>,
-    /// 0 for no session.
+    /// The fetch session ID, or 0 for none.
     pub session_id: i32,
-    /// In the order of the request; of an incremental fetch only those with something to say.
+    /// The partitions in request order. An incremental fetch includes only those with records or changes.
     pub partitions: Parts<FetchedPartition>,
-    /// For how long it waited until all owners had looked, whenever one of them was another shard.
+    /// The time spent waiting for reads on other shards.
     pub away: Duration,
 }
 
-/// What was read of one partition.
+/// The fetch result of one partition.
 #[derive(Debug)]
 pub struct FetchedPartition {
-    /// As the request named it.
+    /// The topic's name or ID, as in the request.
     pub topic: TopicKey,
     /// The partition's index.
     pub partition: i32,
-    /// Set: nothing was read.
+    /// The partition's error. If set, nothing was read.
     pub error: Option<BrokerError>,
-    /// -1 when not known.
+    /// The high watermark, or -1 if unknown.
     pub high_watermark: i64,
-    /// -1 when not known.
+    /// The last stable offset, or -1 if unknown.
     pub last_stable_offset: i64,
-    /// -1 when not known.
+    /// The log start offset, or -1 if unknown.
     pub log_start_offset: i64,
-    /// The caller's log diverges from ours: our (epoch, end offset) for its `last_fetched_epoch`.
+    /// If the client's log diverges: this broker's epoch and end offset for the client's `last_fetched_epoch`.
     pub diverging_epoch: Option<(i32, i64)>,
-    /// The partition's leader epoch, when an epoch error makes it worth telling.
+    /// The current leader epoch; set with leader and epoch errors.
     pub leader_epoch: Option<i32>,
-    /// Whole batches, as slices to be sent one after the other, never copied.
+    /// Whole batches, as slices to be sent in order without copying.
     pub records: Parts<Bytes>,
-    /// Transactions whose records among them a reader of committed ones has to leave out.
+    /// The aborted transactions in `records`, which a `read_committed` consumer must skip.
     pub aborted: Vec<AbortedTransaction>,
 }
 
 impl FetchedPartition {
-    /// One of which nothing was read.
+    /// Creates the result for a partition that failed with `error`.
     pub fn refused(topic: TopicKey, partition: i32, error: BrokerError) -> Self {
         Self {
             topic,
@@ -113,14 +113,14 @@ impl FetchedPartition {
         }
     }
 
-    /// The bytes of its records.
+    /// Returns the total record bytes.
     pub fn bytes(&self) -> usize {
         self.records.iter().map(Bytes::len).sum()
     }
 }
 
 impl From<BrokerError> for FetchOutcome {
-    /// Of a fetch that has failed as a whole.
+    /// Creates the result of a fetch that failed as a whole.
     fn from(error: BrokerError) -> Self {
         Self {
             error: Some(error),

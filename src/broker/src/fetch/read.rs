@@ -1,4 +1,4 @@
-//! The owner's side of a fetch: watch, check, read.
+//! The owning shard's side of a fetch: registers watches, validates offsets and epochs, and reads.
 
 use super::Bulletin;
 use super::memory::Kept;
@@ -14,35 +14,35 @@ use tailwater_shards::Marker;
 use tailwater_shards::planted::{self, Planted};
 use tailwater_storage::{AbortedTransaction, Read, ReadError, Timeline, TopicPartition};
 
-/// What a fetch wants of the partitions of one owner.
+/// The reads that a fetch requests from one shard.
 #[derive(Debug)]
 pub(crate) struct ReadRequest {
     pub(crate) isolation: Isolation,
-    /// Of all parts together.
+    /// The byte limit over all partitions.
     pub(crate) bytes_max: usize,
-    /// The first batch comes whatever its size.
+    /// Whether the first batch is returned regardless of its size.
     pub(crate) first_batch: bool,
-    /// Only what memory has: what takes the disk is starved.
+    /// Whether to read only cached data. A partition that needs the disk is reported as `starved`.
     pub(crate) memory_only: bool,
-    /// What the records may keep alive beyond their bytes.
+    /// The memory that the records may keep alive beyond their own bytes.
     pub(crate) slack_max: usize,
-    /// The set of watches that the markers are of.
+    /// The watch set ID that the markers belong to.
     pub(crate) set: u64,
-    /// The watches stay: a fetch session's.
+    /// Whether the watches belong to a fetch session and outlive this fetch.
     pub(crate) standing: bool,
     pub(crate) parts: Parts<ReadPart>,
 }
 
-/// What a fetch wants of one partition.
+/// The read of one partition.
 pub(crate) struct ReadPart {
     pub(crate) tp: TopicPartition,
     pub(crate) current_leader_epoch: i32,
     pub(crate) fetch_offset: i64,
     pub(crate) last_fetched_epoch: i32,
     pub(crate) bytes_max: usize,
-    /// To be registered before anything is looked at.
+    /// A watch to register before the partition is read.
     pub(crate) watch: Option<Marker>,
-    /// The reader is on another shard, and has no bulletin of this partition yet.
+    /// Whether the fetch is on another shard and does not have the partition's tail snapshot yet.
     pub(crate) wants_bulletin: bool,
 }
 
@@ -55,7 +55,7 @@ impl std::fmt::Debug for ReadPart {
     }
 }
 
-/// What was read of one partition.
+/// The read result of one partition.
 #[derive(Debug)]
 pub(crate) struct ReadOutcome {
     pub(crate) error: Option<BrokerError>,
@@ -67,16 +67,16 @@ pub(crate) struct ReadOutcome {
     pub(crate) records: Parts<Bytes>,
     pub(crate) aborted: Vec<AbortedTransaction>,
     pub(crate) bytes: usize,
-    /// There is something, and not a batch of it fitted.
+    /// Whether data is available but not even one batch fit.
     pub(crate) starved: bool,
-    /// There is more than fitted with what others have.
+    /// Whether more data is available that did not fit in the fetch's overall byte limit.
     pub(crate) more: bool,
-    /// Where a reader on another shard that has reached the end may look first from now on.
+    /// The tail snapshot, for a remote fetch that has caught up. Later reads try it first.
     pub(crate) bulletin: Option<Arc<Bulletin>>,
 }
 
 impl ReadOutcome {
-    /// Nothing was read because of that.
+    /// Creates the result of a read that failed with `error`.
     pub(crate) fn failed(error: BrokerError) -> Self {
         Self {
             error: Some(error),
@@ -84,7 +84,7 @@ impl ReadOutcome {
         }
     }
 
-    /// There was nothing to read.
+    /// Creates a result without records.
     pub(super) fn empty(
         log_start_offset: i64,
         last_stable_offset: i64,
@@ -107,26 +107,26 @@ impl ReadOutcome {
     }
 }
 
-/// What a part is found to be, once it was checked.
+/// A partition read after validation.
 enum Checked {
-    /// There is nothing to read.
+    /// The result is already known, and there is nothing to read.
     Done(ReadOutcome),
     Readable(Readable),
 }
 
-/// What can be read of a partition: from the fetch offset up to there.
+/// The readable offset range of a partition.
 struct Readable {
     partition: Rc<Partition>,
-    /// That of its log when the fetch offset was checked.
+    /// The log's timeline when the fetch offset was validated, to detect a later truncation.
     timeline: Timeline,
     from: i64,
     upto: i64,
     bytes_max: usize,
-    /// Its reader has to know what was aborted.
+    /// Whether the fetch is `read_committed` and needs the aborted transactions.
     committed: bool,
 }
 
-/// What has been found of the parts so far, and what those to come may take.
+/// The results so far and the byte budget for the remaining partitions.
 struct Found {
     outcomes: Parts<ReadOutcome>,
     left: usize,
@@ -135,7 +135,7 @@ struct Found {
 }
 
 impl Found {
-    /// Takes what memory has of a part; gives back one that has to come from the disk.
+    /// Completes a read from the cache, or returns it if it needs the disk.
     fn take(&mut self, part: Checked) -> Option<Readable> {
         let part = match part {
             Checked::Done(outcome) => {
@@ -190,7 +190,7 @@ impl Found {
         aborted: Vec<AbortedTransaction>,
     ) {
         let outcome = match part.partition.log().check_timeline(part.timeline).and(read) {
-            // Only what can be read is read.
+            // Data was available in the range, so an empty read means that no batch fit.
             Ok(read) => ReadOutcome {
                 starved: read.bytes == 0,
                 more: self.left < part.bytes_max && read.next.max(part.from) < part.upto,
@@ -208,12 +208,12 @@ impl Found {
     }
 }
 
-/// An owner's outcomes, one for each part: there already, or to be waited for.
+/// One shard's read results, one per partition: either ready or a future.
 pub(crate) type Reading =
     Either<Ready<Parts<ReadOutcome>>, LocalBoxFuture<'static, Parts<ReadOutcome>>>;
 
-/// Reads the parts in their order, each after its watch is registered. All that memory has is read
-/// before this returns; only what has to come from the disk is awaited.
+/// Registers the watches and then reads the partitions in order. Cached data is read before this returns; only disk
+/// reads are awaited.
 pub(crate) fn read(broker: &Rc<Inner>, request: ReadRequest) -> Reading {
     let mut found = Found {
         outcomes: Parts::with_capacity(request.parts.len()),
@@ -244,7 +244,7 @@ pub(crate) fn read(broker: &Rc<Inner>, request: ReadRequest) -> Reading {
             });
             continue;
         }
-        // It and all after it are read in a future.
+        // This partition and all later ones are read asynchronously.
         let rest = async move {
             found.take_from_disk(cold).await;
             for part in parts {
@@ -314,7 +314,7 @@ impl From<BrokerError> for Refusal {
     }
 }
 
-/// Up to where may be read; `None` when there is nothing (yet) at the fetch offset.
+/// Validates a read and returns the offset up to which it may read, or `None` if the fetch offset has no data yet.
 fn check(
     partition: &Partition,
     part: &ReadPart,
@@ -346,7 +346,7 @@ fn check(
     Ok((part.fetch_offset < upto).then_some(upto))
 }
 
-/// The end of what that reader may see.
+/// Returns the end offset that is visible at the given isolation level.
 pub(crate) fn visible_end(partition: &Partition, isolation: Isolation) -> i64 {
     if planted::is(Planted::FetchPassesHighWatermark) && isolation == Isolation::ReadUncommitted {
         return partition.ends().appended.0;

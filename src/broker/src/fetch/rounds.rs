@@ -1,10 +1,10 @@
-//! The loop of a fetch: plan, read, judge.
+//! The long-poll loop of a fetch: reserve memory, read, and decide whether to respond.
 //!
-//! A fetch registers its watches first, then reads, then parks: whatever comes after the read marks the ready
-//! set. Nothing polls: a parked fetch goes on when enough bytes were marked, at an urgent mark (an error, a
-//! deletion), when its wait is over, or when the broker stops.
+//! A fetch registers its watches, reads, and only then waits, so any append after the read signals the ready set. There
+//! is no polling: a waiting fetch wakes when enough bytes were signalled, on an urgent signal (an error or a deletion),
+//! at its deadline, or at shutdown.
 //!
-//! Invariant: between two rounds a fetch holds neither records nor reply memory.
+//! Invariant: between rounds, a fetch holds neither records nor response memory.
 
 use super::interest::{Interest, Places};
 use super::look::{Takes, look};
@@ -23,39 +23,39 @@ use std::rc::Rc;
 use std::time::Duration;
 use tailwater_shards::{Instant, now, timeout};
 
-/// What a fetch was asked, but for its partitions.
+/// The parameters of a fetch, apart from its partitions.
 pub(super) struct Terms {
     pub(super) reach: Reach,
     pub(super) isolation: Isolation,
     bytes_max: usize,
     bytes_min: u64,
     deadline: Instant,
-    /// The watches stay after the answer.
+    /// Whether the watches belong to a fetch session and outlive the response.
     pub(super) standing: bool,
-    /// For how long other shards were waited for so far.
+    /// The time spent waiting for other shards so far.
     pub(super) away: Cell<Duration>,
 }
 
-/// What one round may read.
+/// The read mode, byte limit and memory reservation of one round.
 struct Plan {
     takes: Takes,
     bytes_max: usize,
-    /// None for [`Takes::Little`].
+    /// `None` for [`Takes::Little`].
     held: Option<HeldReply>,
 }
 
-/// What follows a round.
+/// The next action after a read round.
 enum Verdict {
-    /// There is enough, or no reason to wait for more.
+    /// Respond: there is enough data, or no reason to wait for more.
     Answer,
-    /// The first batch did not fit: wait for so much reply memory, and read again.
+    /// The first batch did not fit: reserve this much response memory and read again.
     Reserve(u64),
-    /// So many bytes are missing.
+    /// Wait for this many more bytes.
     Wait(u64),
 }
 
-/// Reads until there is an answer: every partition that was read, as it was found last, and the reply memory
-/// that the records hold. `lags` says whether the reader has yet to take what was sent to it before.
+/// Reads and waits until the fetch can complete. Returns the latest result of every partition that was read, and the
+/// memory reserved for the records. `lags` reports whether the client has yet to read earlier responses.
 pub(super) async fn find(
     broker: &Rc<Inner>,
     interest: &RefCell<Interest>,
@@ -63,14 +63,14 @@ pub(super) async fn find(
     lags: &dyn Fn() -> bool,
 ) -> (Looked, Option<HeldReply>) {
     let memory = broker.fetches.memory();
-    // Without a session nothing is watched in the first round: most fetches find enough at once.
+    // Without a session, the first round registers no watches, because most fetches find enough data immediately.
     let mut watch = terms.standing;
     let mut needs = None;
     let mut looked = Looked::default();
     loop {
         let plan = Plan::new(&memory, terms, needs.take(), lags()).await;
         let verdict = match look(broker, interest, terms, plan.bytes_max, watch, plan.takes).await {
-            // Even the first batch is too large to do without memory, or lies on the disk.
+            // The first batch is too large to read without a reservation, or is on disk.
             None => Verdict::Reserve(memory.reservation(terms.bytes_max)),
             Some(found) => {
                 looked.update(found);
@@ -87,7 +87,7 @@ pub(super) async fn find(
             Verdict::Wait(_) if !watch => watch = true,
             Verdict::Wait(bytes) => {
                 settle(interest, &looked);
-                // Before it parks, not after.
+                // Release the records and the reservation before waiting.
                 looked.forget_records();
                 drop(plan);
                 park(broker, interest, terms, bytes).await;
@@ -98,8 +98,8 @@ pub(super) async fn find(
 }
 
 impl Plan {
-    /// Reserves what the last round `needs`, or what a fetch usually does. Rather than wait for the usual, a
-    /// reader that keeps up tries with so little that it takes no memory.
+    /// Reserves the bytes that the previous round `needs`, or else the default amount. If the default amount is not
+    /// available and the client keeps up, plans a small read without a reservation instead of waiting.
     async fn new(memory: &ReplyMemory, terms: &Terms, needs: Option<u64>, lags: bool) -> Self {
         let wanted = needs.unwrap_or_else(|| memory.reservation(terms.bytes_max));
         let held = match needs.is_some() || lags {
@@ -117,13 +117,13 @@ impl Plan {
         }
     }
 
-    /// The bytes of records beyond which more has to be reserved. Only a first batch can pass them.
+    /// Returns the record bytes above which a larger reservation is needed. Only a first batch can exceed them.
     fn record_bytes_max(&self, memory: &ReplyMemory) -> usize {
         let part = self.held.as_ref().filter(|held| !memory.is_all(held));
         part.map_or(usize::MAX, HeldReply::record_bytes)
     }
 
-    /// The memory that an answer's records hold. Without any they are copied.
+    /// Shrinks the reservation to fit the response's records and returns it. Without a reservation, copies the records.
     fn keep(self, looked: &mut Looked) -> Option<HeldReply> {
         let Some(mut held) = self.held else {
             let records = looked.values_mut().flat_map(|outcome| &mut outcome.records);
@@ -142,7 +142,7 @@ fn judge(looked: &Looked, terms: &Terms, record_bytes_max: usize, may_wait: bool
         return Verdict::Reserve((bytes + SLACK_BYTES) as u64);
     }
     let missing = terms.bytes_min.saturating_sub(bytes as u64);
-    // What did not fit beside others is enough to come back for.
+    // Respond at once if more data is available than fit, so that the client fetches the rest.
     let cannot_wait = |outcome: &ReadOutcome| {
         outcome.error.is_some() || outcome.diverging_epoch.is_some() || (outcome.more && bytes > 0)
     };
@@ -152,7 +152,7 @@ fn judge(looked: &Looked, terms: &Terms, record_bytes_max: usize, may_wait: bool
     }
 }
 
-/// Partitions with nothing to read are not looked at again before they are marked.
+/// Marks partitions with nothing to read as idle, so that they are skipped until their owner signals them.
 fn settle(interest: &RefCell<Interest>, looked: &Looked) {
     let mut interest = interest.borrow_mut();
     for (place, outcome) in looked.iter() {
@@ -172,7 +172,7 @@ fn has_no_more(interest: &Interest, place: usize, outcome: &ReadOutcome) -> bool
         .is_none_or(|slot| slot.wanted.fetch_offset >= outcome.high_watermark)
 }
 
-/// Waits for that many bytes, an urgent mark, the deadline or the broker's end.
+/// Waits for `needed` bytes, an urgent signal, the deadline or shutdown.
 async fn park(broker: &Rc<Inner>, interest: &RefCell<Interest>, terms: &Terms, needed: u64) {
     let set = interest.borrow_mut().set();
     set.set_needed(needed);
@@ -180,12 +180,12 @@ async fn park(broker: &Rc<Inner>, interest: &RefCell<Interest>, terms: &Terms, n
     let stopped = broker.stopping.notified();
     futures_util::pin_mut!(marked, stopped);
     let left = terms.deadline - now();
-    // Marked or timed out, the next round reads again.
+    // The next round reads again, whether signalled or timed out.
     let _ = timeout(left, select(marked, stopped)).await;
 }
 
-/// Makes the answer, and takes note of what it tells. An incremental one has only partitions with
-/// records, an error, or news of high watermark or log start.
+/// Builds the response and records the offsets that it reports. An incremental response includes only partitions with
+/// records, an error, or a changed high watermark or log start offset.
 pub(super) fn answer(
     interest: &RefCell<Interest>,
     looked: Looked,
@@ -202,7 +202,7 @@ pub(super) fn answer(
         let news = outcome.high_watermark != slot.told_high_watermark
             || outcome.log_start_offset != slot.told_log_start;
         let special = outcome.error.is_some() || outcome.diverging_epoch.is_some();
-        // An error is told again until it is gone.
+        // An error is repeated in every response until it clears.
         slot.told_high_watermark = if special { -1 } else { outcome.high_watermark };
         slot.told_log_start = outcome.log_start_offset;
         if outcome.bytes > 0 {
@@ -246,7 +246,7 @@ impl Terms {
         }
     }
 
-    /// Awaits what owners were asked; if one of them is another shard, counts for how long.
+    /// Awaits read results, and counts the wait as cross-shard time if any read is remote.
     pub(super) async fn asked<T>(&self, is_away: bool, answers: impl Future<Output = T>) -> T {
         if !is_away {
             return answers.await;

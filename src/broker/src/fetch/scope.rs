@@ -1,4 +1,4 @@
-//! Which partitions a fetch is about: those that it names, or those of its session (KIP-227).
+//! Resolves the partitions of a fetch: those in the request, or those of its fetch session (KIP-227).
 
 use super::FetchRequest;
 use super::interest::Interest;
@@ -14,7 +14,7 @@ use tailwater_storage::TopicPartition;
 
 #[allow(
     clippy::large_enum_variant,
-    reason = "there is one for each fetch, in its future"
+    reason = "only one exists per fetch, inside its future"
 )]
 pub(super) enum Scope {
     /// The partitions of the request.
@@ -22,15 +22,15 @@ pub(super) enum Scope {
         interest: RefCell<Interest>,
         wants_session: bool,
     },
-    /// Those of a session, with the request's changes.
+    /// The partitions of a session, updated with the request's changes.
     Incremental(InUse),
 }
 
 impl Scope {
-    /// Takes the request's partitions.
+    /// Resolves the scope of `request`, taking its partitions.
     ///
     /// # Errors
-    /// A session that is unknown, in use, at another epoch, or has outgrown the sessions' memory.
+    /// Fails if the session is unknown, in use, at another epoch, or has outgrown the session cache's memory.
     pub(super) async fn open(
         broker: &Rc<Inner>,
         request: &mut FetchRequest,
@@ -48,7 +48,7 @@ impl Scope {
                 end_session(broker, id);
                 return Err(BrokerError::FetchSessionIdNotFound { id });
             }
-            // A session of which nothing is left ends.
+            // A session without partitions is closed.
             if after > 0 {
                 return Ok(Self::Incremental(session));
             }
@@ -68,7 +68,7 @@ impl Scope {
         }
     }
 
-    /// Whether the watches stay after the answer.
+    /// Returns whether the watches belong to a session and outlive the response.
     pub(super) fn is_standing(&self) -> bool {
         match self {
             Self::Full { wants_session, .. } => *wants_session,
@@ -76,7 +76,7 @@ impl Scope {
         }
     }
 
-    /// The fetch has its answer. Gives the id of the session that goes on, or 0.
+    /// Finishes the fetch. Returns the ID of the session that continues, or 0.
     pub(super) fn close(self, broker: &Rc<Inner>, uses_topic_ids: bool) -> i32 {
         match self {
             Self::Incremental(session) => {
@@ -104,7 +104,8 @@ fn end_session(broker: &Rc<Inner>, id: i32) {
     }
 }
 
-/// Dead markers would be swept, but a standing watch is only replaced by its own set.
+/// Unregisters a session's watches. Other dead markers are swept, but a session's watch is only ever replaced by the
+/// same watch set.
 fn abandon(broker: &Rc<Inner>, interest: &Interest) {
     spawn(
         "unwatch",
@@ -113,8 +114,8 @@ fn abandon(broker: &Rc<Inner>, interest: &Interest) {
     .detach();
 }
 
-/// Takes over what the request changes in the session. What it forgets is unwatched before anything
-/// else is asked of the owners: a later request may watch it again.
+/// Applies the request's changes to the session. Forgotten partitions are unwatched before any further read is sent,
+/// because a later request may watch them again.
 async fn update(broker: &Rc<Inner>, session: &InUse, request: &FetchRequest) {
     let (set, watched) = {
         let mut interest = session.interest.borrow_mut();
@@ -132,8 +133,8 @@ async fn update(broker: &Rc<Inner>, session: &InUse, request: &FetchRequest) {
     }
 }
 
-/// Ends standing watches at their owners, before whatever is sent to them once this has returned:
-/// a watch of the same set that came first would end too.
+/// Unregisters session watches on their owning shards. This is ordered before any message sent after it returns; a new
+/// watch of the same set that overtook it would be removed too.
 async fn unwatch(broker: Rc<Inner>, set: u64, watched: Vec<TopicPartition>) {
     let mut shares: BTreeMap<ShardId, Vec<TopicPartition>> = BTreeMap::new();
     for tp in watched {

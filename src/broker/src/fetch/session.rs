@@ -1,9 +1,9 @@
-//! Fetch sessions (KIP-227): which there are on a shard, and at which epoch.
+//! A shard's cache of fetch sessions (KIP-227).
 //!
-//! The cache of one shard is bounded by its share of `max.incremental.fetch.session.cache.slots`, and
-//! by the memory that the partitions of all its sessions take. When it is full, a new session takes the place of one that was not used for two minutes, or of a
-//! smaller one that has lived for two minutes; else the fetch is answered without a session, as in
-//! Kafka's `FetchSession.java`. A session that grows too large ends: its client begins anew. The session's id tells its shard: `id % shards`.
+//! The cache is limited by the shard's part of `max.incremental.fetch.session.cache.slots` and by the memory of its
+//! sessions' partitions. When it is full, a new session evicts one that has been idle for two minutes, or a smaller one
+//! that is over two minutes old. Otherwise the fetch proceeds without a session, as in Kafka's `FetchSession.java`. A
+//! session that grows too large is closed, and its client starts over. A session lives on shard `id % shards`.
 
 use super::interest::Interest;
 use crate::BrokerError;
@@ -13,16 +13,16 @@ use std::rc::Rc;
 use std::time::Duration;
 use tailwater_shards::{Instant, ShardId};
 
-/// A session may be evicted once it was idle, or has lived, for this long.
+/// The idle time or age after which a session may be evicted.
 const EVICTION: Duration = Duration::from_secs(120);
-/// What a partition of a session takes: as it is wanted, where it is, and its watch at the owner.
+/// The estimated memory per session partition: its request, its index entry and its watch.
 const PARTITION_BYTES: u64 = 256;
-/// The epoch of a request that ends its session.
+/// The epoch of a request that closes its session.
 pub(super) const FINAL_EPOCH: i32 = -1;
 /// The epoch of a request that asks for a new session.
 pub(super) const INITIAL_EPOCH: i32 = 0;
 
-/// A session.
+/// A fetch session.
 pub(super) struct Session {
     pub(super) id: i32,
     /// The epoch that the next request must have.
@@ -30,22 +30,22 @@ pub(super) struct Session {
     uses_topic_ids: bool,
     created: Instant,
     last_used: Cell<Instant>,
-    /// A fetch of it is under way.
+    /// Whether a fetch of this session is in progress.
     busy: Cell<bool>,
-    /// A fetch of it was given up in its midst.
+    /// Whether a fetch of this session was cancelled before it completed.
     given_up: Cell<bool>,
     pub(super) interest: RefCell<Interest>,
 }
 
-/// A session in use by one fetch; ends the use when dropped. A fetch that was given up in its
-/// midst may have left watches unregistered: its session is not used again.
+/// Guard for a session that one fetch is using. If it is dropped unfinished, the session cannot be used again, because
+/// a cancelled fetch may have left watches unregistered.
 pub(super) struct InUse {
     session: Rc<Session>,
     finished: Cell<bool>,
 }
 
 impl InUse {
-    /// The fetch has its answer: the session may go on.
+    /// Marks the fetch as completed, so that the session can be used again.
     pub(super) fn finish(&self) {
         self.finished.set(true);
     }
@@ -68,18 +68,18 @@ impl Drop for InUse {
     }
 }
 
-/// The sessions of one shard.
+/// The fetch sessions of one shard.
 pub(crate) struct SessionCache {
     sessions: BTreeMap<i32, Rc<Session>>,
     sessions_max: usize,
-    /// Of all sessions together.
+    /// The limit on partitions over all sessions.
     partitions_max: usize,
     shard: ShardId,
     shards: u16,
 }
 
 impl SessionCache {
-    /// A cache with its share of the slots, at least one if there are any.
+    /// Creates a cache with this shard's part of `slots`, rounded up.
     pub(crate) fn new(slots: usize, shard: ShardId, shards: u16) -> Self {
         let sessions_max = slots.div_ceil(usize::from(shards));
         Self {
@@ -91,12 +91,12 @@ impl SessionCache {
         }
     }
 
-    /// Bounds what all sessions may hold.
+    /// Sets the memory limit over all sessions.
     pub(crate) fn bound(&mut self, bytes_max: u64) {
         self.partitions_max = usize::try_from(bytes_max / PARTITION_BYTES).unwrap_or(usize::MAX);
     }
 
-    /// Whether all sessions and so many partitions more are within the bound.
+    /// Returns whether `partitions` more partitions fit within the limit.
     pub(super) fn has_room_for(&self, partitions: usize) -> bool {
         let held = self
             .sessions
@@ -105,18 +105,18 @@ impl SessionCache {
         held.sum::<usize>() + partitions <= self.partitions_max
     }
 
-    /// The shard that a session lives on.
+    /// Returns the shard that holds session `id`.
     pub(crate) fn home(id: i32, shards: u16) -> ShardId {
         let index = id.unsigned_abs() % u32::from(shards);
         ShardId(u16::try_from(index).expect("a remainder of a u16 fits"))
     }
 
-    /// Takes a session out: it was ended, or a new one is asked for in its place.
+    /// Removes a session that was closed or is being replaced.
     pub(super) fn remove(&mut self, id: i32) -> Option<Rc<Session>> {
         self.sessions.remove(&id)
     }
 
-    /// The session for an incremental fetch; its epoch has moved on then.
+    /// Acquires the session for an incremental fetch and advances its epoch.
     pub(super) fn resume(
         &mut self,
         id: i32,
@@ -128,8 +128,7 @@ impl SessionCache {
             return Err(BrokerError::FetchSessionIdNotFound { id });
         };
         let expected = session.epoch.get();
-        // An earlier fetch of it that still waits belongs to a connection that was given up: who
-        // comes back from there has to begin anew.
+        // If an earlier fetch is still waiting, the client has abandoned that connection and must create a new session.
         if expected != epoch || session.busy.get() || session.given_up.get() {
             return Err(BrokerError::InvalidFetchSessionEpoch {
                 got: epoch,
@@ -148,7 +147,8 @@ impl SessionCache {
         })
     }
 
-    /// Makes a session of that many partitions, if there is room. `random` gives numbers for ids.
+    /// Creates a session, evicting others if allowed. Returns `interest` if it does not fit. `random` is used for the
+    /// ID.
     pub(super) fn create(
         &mut self,
         interest: Interest,
@@ -179,7 +179,7 @@ impl SessionCache {
         Ok(session)
     }
 
-    /// An id of this shard's, out of a random number.
+    /// Maps a random number to a session ID of this shard.
     fn candidate(&self, random: u64) -> i32 {
         let shards = i32::from(self.shards);
         let rows = i32::MAX / shards;
@@ -200,7 +200,7 @@ impl SessionCache {
         true
     }
 
-    /// Ends one that may be for one of so many partitions, if there is any.
+    /// Evicts one session in favour of a new one with `partitions` partitions. Returns false if none is evictable.
     fn evict(&mut self, partitions: usize, now: Instant) -> bool {
         let Some(oldest) = self
             .sessions
@@ -231,18 +231,18 @@ impl SessionCache {
         victim.is_some_and(|id| self.sessions.remove(&id).is_some())
     }
 
-    /// Panics if what must hold does not.
+    /// Panics if an invariant is violated.
     pub(crate) fn check_invariants(&self) {
         assert!(
             self.sessions.len() <= self.sessions_max,
-            "the cache is bounded"
+            "session cache exceeds its limit"
         );
         for (id, session) in &self.sessions {
-            assert_eq!(*id, session.id, "a session is kept by its id");
+            assert_eq!(*id, session.id, "session is stored under the wrong ID");
             assert_eq!(
                 Self::home(*id, self.shards),
                 self.shard,
-                "an id tells its shard"
+                "session ID maps to another shard"
             );
             assert!(
                 session.epoch.get() > 0,
@@ -252,7 +252,7 @@ impl SessionCache {
     }
 }
 
-/// After the largest comes 1 again.
+/// Returns the next session epoch, wrapping from `i32::MAX` to 1.
 fn next_epoch(epoch: i32) -> i32 {
     if epoch == i32::MAX { 1 } else { epoch + 1 }
 }

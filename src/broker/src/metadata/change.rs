@@ -1,4 +1,4 @@
-//! A change of the metadata, as it is decided, logged and applied.
+//! The records of the metadata log and their encoding.
 
 use super::Origin;
 use super::security::SecurityChange;
@@ -10,14 +10,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use uuid::Uuid;
 
-/// The format of logged changes. A change of the format gets the next number; older ones stay
-/// readable.
+/// The record format version. A format change takes the next number; older versions must stay readable.
 const VERSION: u8 = 1;
 
-/// One change. Each is one entry of the metadata log.
+/// One entry of the metadata log.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Change {
-    /// A topic is there from now on.
+    /// Creates a topic.
     CreateTopic {
         id: Uuid,
         name: Arc<str>,
@@ -25,37 +24,37 @@ pub(crate) enum Change {
         created_generation: u64,
         overrides: BTreeMap<String, String>,
     },
-    /// A topic is gone.
+    /// Deletes a topic.
     DeleteTopic { id: Uuid },
-    /// A topic has that many partitions.
+    /// Sets a topic's partition count.
     SetPartitions { id: Uuid, partitions: i32 },
-    /// A topic has exactly these overrides.
+    /// Replaces a topic's configuration overrides.
     SetTopicOverrides {
         id: Uuid,
         overrides: BTreeMap<String, String>,
     },
-    /// The broker has exactly these values set while running.
+    /// Replaces the dynamic broker configuration of a scope.
     SetBrokerValues {
         scope: BrokerScope,
         values: BTreeMap<String, String>,
     },
-    /// Producer ids below this one were granted.
+    /// Records that all producer IDs below `end` have been allocated.
     GrantProducerIds { end: i64 },
-    /// Of users and their rights.
+    /// Changes ACLs, credentials, quotas or delegation tokens.
     Secure(SecurityChange),
-    /// A topic is there from now on, and copies another.
+    /// Creates a shadow topic, which mirrors a topic of another cluster.
     CreateShadow {
         id: Uuid,
         name: Arc<str>,
         overrides: BTreeMap<String, String>,
         origin: Arc<Origin>,
     },
-    /// A topic has this origin, and at least the partitions that the origin has epochs of.
+    /// Sets a topic's origin, and grows the topic to at least the partitions for which the origin has epochs.
     SetOrigin { id: Uuid, origin: Arc<Origin> },
 }
 
 impl Change {
-    /// Its bytes in the metadata log.
+    /// Encodes the record for the metadata log.
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = Encoder::default();
         out.u8(VERSION);
@@ -122,13 +121,13 @@ impl Change {
         out.finish()
     }
 
-    /// Reads an entry of the metadata log.
+    /// Decodes an entry of the metadata log.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, BrokerError> {
         let mut from = Decoder::new(bytes);
         let version = from.u8()?;
         if version != VERSION {
             return Err(BrokerError::StoredMetadata(format!(
-                "format {version} of a change is not known"
+                "unknown metadata record version {version}"
             )));
         }
         let change = match from.u8()? {
@@ -166,7 +165,7 @@ impl Change {
             },
             other => {
                 return Err(BrokerError::StoredMetadata(format!(
-                    "kind {other} of change is not known"
+                    "unknown metadata record type {other}"
                 )));
             }
         };
@@ -187,7 +186,7 @@ fn scope_of(number: u8) -> Result<BrokerScope, BrokerError> {
         0 => Ok(BrokerScope::AllBrokers),
         1 => Ok(BrokerScope::ThisBroker),
         other => Err(BrokerError::StoredMetadata(format!(
-            "broker scope {other} is not known"
+            "unknown broker config scope {other}"
         ))),
     }
 }

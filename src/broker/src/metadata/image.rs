@@ -1,4 +1,4 @@
-//! The metadata as of one version: immutable, shared by all shards.
+//! An immutable version of the cluster metadata, shared by all shards.
 
 use super::limits::config_usage;
 use super::security::{Security, SecurityChange};
@@ -10,41 +10,43 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use uuid::Uuid;
 
-/// A topic. Never changed: a change makes a new one.
+/// A topic's metadata. Immutable; a change creates a new instance.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Topic {
-    /// Its name, free again once it is deleted.
+    /// The topic's name, which can be reused after deletion.
     pub name: Arc<str>,
-    /// Its id, never used again.
+    /// The topic's ID, which is never reused.
     pub id: Uuid,
-    /// How many partitions it has; they are 0 to this, less one.
+    /// The partition count.
     pub partitions: i32,
-    /// The generation it was created in: its leader epoch is the generations since.
+    /// The generation (process run) in which the topic was created. Its leader epoch is the number of generations
+    /// since.
     pub created_generation: u64,
-    /// What was set on the topic itself, by name.
+    /// The configuration set on the topic itself, by key.
     pub overrides: BTreeMap<String, String>,
-    /// What holds: overrides over the broker's settings.
+    /// The effective configuration: the overrides on top of the broker's defaults.
     pub config: TopicConfig,
-    /// What it copies, or has copied.
+    /// The source topic, if this is or was a shadow topic.
     pub origin: Option<Arc<Origin>>,
 }
 
 impl Topic {
-    /// Its origin while it is a shadow: until its promotion is complete no client changes it.
+    /// Returns the origin while the topic is a shadow, that is, until its promotion completes. Clients cannot modify it
+    /// then.
     pub fn shadow(&self) -> Option<&Origin> {
         self.origin
             .as_deref()
             .filter(|origin| !matches!(origin.phase, Phase::Promoted { .. }))
     }
 
-    /// Its origin while records come from there.
+    /// Returns the origin while records are being mirrored from it.
     pub fn followed(&self) -> Option<&Origin> {
         self.origin
             .as_deref()
             .filter(|origin| origin.phase == Phase::Following)
     }
 
-    /// Refuses a client's change of a shadow.
+    /// Fails if the topic is a shadow, which clients cannot modify.
     pub(crate) fn check_own(&self) -> Result<(), BrokerError> {
         match self.shadow() {
             None => Ok(()),
@@ -55,14 +57,14 @@ impl Topic {
         }
     }
 
-    /// Whether it is the broker's own: clients may read it, and not write it.
+    /// Returns whether this is an internal topic, which clients may read but not write.
     pub fn is_internal(&self) -> bool {
         matches!(&*self.name, OFFSETS_TOPIC | TRANSACTIONS_TOPIC)
     }
 }
 
-/// All topics and the broker's settings. A change makes a new image that shares nearly all of the
-/// old one; a request holds one image from beginning to end.
+/// All topics and the broker's settings at one version. A change creates a new image that shares most of its structure
+/// with the old one. A request uses one image throughout.
 #[derive(Clone, Debug)]
 pub struct MetadataImage {
     version: u64,
@@ -73,12 +75,12 @@ pub struct MetadataImage {
     topic_config_bytes: usize,
     settings: Arc<BrokerSettings>,
     security: Arc<Security>,
-    /// Another one whenever somebody may do something else than before.
+    /// Incremented by every change that may affect authorization.
     access_version: u64,
 }
 
 impl MetadataImage {
-    /// The topic, if it has that partition.
+    /// Returns the topic, or an error if it is unknown, unauthorized or has no partition `index`.
     pub(crate) fn topic_with(&self, topic: TopicTarget, index: i32) -> Result<&Topic, BrokerError> {
         let id = match topic {
             TopicTarget::Known(id) => id,
@@ -93,7 +95,7 @@ impl MetadataImage {
         }
     }
 
-    /// An image without topics.
+    /// Creates an image without topics.
     pub fn new(settings: Arc<BrokerSettings>) -> Self {
         Self {
             version: 0,
@@ -107,22 +109,22 @@ impl MetadataImage {
         }
     }
 
-    /// Rises with each change of this start of the broker.
+    /// Returns the version, which increases with each change since startup.
     pub fn version(&self) -> u64 {
         self.version
     }
 
-    /// The broker's settings, with what was set while it ran.
+    /// Returns the broker's settings, including dynamic configuration.
     pub fn settings(&self) -> &Arc<BrokerSettings> {
         &self.settings
     }
 
-    /// What is known of users.
+    /// Returns the ACLs, credentials, quotas and delegation tokens.
     pub fn security(&self) -> &Security {
         &self.security
     }
 
-    /// Rises whenever somebody may do something else than before.
+    /// Returns a version that increases with every change that may affect authorization.
     pub fn access_version(&self) -> u64 {
         self.access_version
     }
@@ -132,17 +134,17 @@ impl MetadataImage {
         self.access_version += 1;
     }
 
-    /// The topic of that name.
+    /// Looks up a topic by name.
     pub fn topic(&self, name: &str) -> Option<&Arc<Topic>> {
         self.by_name.get(name)
     }
 
-    /// The topic of that id.
+    /// Looks up a topic by ID.
     pub fn topic_by_id(&self, id: Uuid) -> Option<&Arc<Topic>> {
         self.by_id.get(&id)
     }
 
-    /// The topic that the key names.
+    /// Looks up a topic by name or ID.
     pub fn topic_by_key(&self, key: &TopicKey) -> Option<&Arc<Topic>> {
         match key {
             TopicKey::Name(name) => self.topic(name),
@@ -150,24 +152,24 @@ impl MetadataImage {
         }
     }
 
-    /// All topics in the order of their names.
+    /// Returns all topics, sorted by name.
     pub fn topics(&self) -> impl Iterator<Item = &Arc<Topic>> {
         self.by_name.values()
     }
 
-    /// The first topics whose names are not below `from`, in order.
+    /// Returns the topics whose names sort at or after `from`, in order.
     pub fn topics_from<'a>(&'a self, from: &'a str) -> impl Iterator<Item = &'a Arc<Topic>> {
         self.by_name
             .range::<str, _>((std::ops::Bound::Included(from), std::ops::Bound::Unbounded))
             .map(|(_, topic)| topic)
     }
 
-    /// How many topics there are.
+    /// Returns the number of topics.
     pub fn topic_count(&self) -> usize {
         self.by_name.size()
     }
 
-    /// How many partitions there are in all.
+    /// Returns the number of partitions over all topics.
     pub fn partition_count(&self) -> usize {
         self.partitions
     }
@@ -177,20 +179,20 @@ impl MetadataImage {
         self.topic_config_bytes
     }
 
-    /// Looks a name up for a request.
+    /// Resolves a topic name from a request.
     pub fn resolve_name(&self, name: &str) -> TopicTarget {
         self.topic(name).map_or(TopicTarget::UnknownName, |topic| {
             TopicTarget::Known(topic.id)
         })
     }
 
-    /// Looks an id up for a request.
+    /// Resolves a topic ID from a request.
     pub fn resolve_id(&self, id: Uuid) -> TopicTarget {
         self.topic_by_id(id)
             .map_or(TopicTarget::UnknownId, |topic| TopicTarget::Known(topic.id))
     }
 
-    /// Puts a topic in, or in the place of the one with its id.
+    /// Inserts a topic, replacing any with the same ID.
     pub(crate) fn insert(&mut self, topic: Topic) {
         let topic = Arc::new(topic);
         if let Some(old) = self.by_id.get(&topic.id) {
@@ -204,7 +206,7 @@ impl MetadataImage {
         self.by_id.insert_mut(topic.id, topic);
     }
 
-    /// Takes a topic out.
+    /// Removes a topic.
     pub(crate) fn remove(&mut self, id: Uuid) -> Option<Arc<Topic>> {
         let topic = self.by_id.get(&id)?.clone();
         self.by_id.remove_mut(&id);
@@ -214,7 +216,7 @@ impl MetadataImage {
         Some(topic)
     }
 
-    /// Takes over new settings of the broker: what each topic lives by is computed anew.
+    /// Replaces the broker's settings and recomputes every topic's effective configuration.
     pub(crate) fn set_settings(&mut self, settings: Arc<BrokerSettings>) {
         self.settings = settings;
         self.access_version += 1;
@@ -229,7 +231,7 @@ impl MetadataImage {
         self.version += 1;
     }
 
-    /// Panics if the two indexes disagree.
+    /// Panics if the indexes or running totals are inconsistent.
     pub fn check_invariants(&self) {
         assert_eq!(
             self.by_name.size(),
@@ -246,7 +248,7 @@ impl MetadataImage {
                 .expect("each topic is in both indexes");
             assert!(Arc::ptr_eq(same, topic), "both indexes hold the same topic");
         }
-        assert_eq!(partitions, self.partitions, "the sum of partitions is kept");
+        assert_eq!(partitions, self.partitions, "cached partition total is correct");
         let config_bytes = self
             .topics()
             .map(|topic| config_usage(&topic.overrides).bytes);

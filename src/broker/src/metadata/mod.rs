@@ -1,4 +1,4 @@
-//! Topics: the image that every shard holds, and the controller on shard 0 that changes it.
+//! Cluster metadata: the image that every shard holds, and the controller on shard 0 that changes it.
 
 mod change;
 mod controller;
@@ -31,32 +31,32 @@ pub use state::MetadataState;
 pub use topic_name::check_topic_name;
 pub use topic_ref::{TopicKey, TopicTarget};
 
-/// The topic of the groups and their offsets.
+/// The internal topic that stores groups and committed offsets.
 pub const OFFSETS_TOPIC: &str = "__consumer_offsets";
-/// Where transactions are kept.
+/// The internal topic that stores transaction state.
 pub const TRANSACTIONS_TOPIC: &str = "__transaction_state";
 
-/// CreateTopics of one topic.
+/// One topic of a CreateTopics request.
 #[derive(Clone, Debug)]
 pub struct CreateTopic {
-    /// Its name.
+    /// The topic's name.
     pub name: String,
-    /// -1 for `num.partitions`, and with `assignments`.
+    /// The partition count; -1 to use `num.partitions` or `assignments`.
     pub num_partitions: i32,
-    /// -1 for the default, and with `assignments`.
+    /// The replication factor; -1 to use the default or `assignments`.
     pub replication_factor: i16,
-    /// Partition and its brokers; empty when not assigned by hand.
+    /// The manual replica assignment: each partition with its broker IDs. Empty if there is none.
     pub assignments: Vec<(i32, Vec<i32>)>,
-    /// Overrides.
+    /// The configuration overrides.
     pub configs: Vec<(String, Option<String>)>,
 }
 
-/// A topic just created, or that would have been (`validate_only`: its id is zero).
+/// A topic that was created, or only validated (`validate_only`).
 #[derive(Clone, Debug)]
 pub struct CreatedTopic {
-    /// Its id.
+    /// The topic's ID; nil with `validate_only`.
     pub id: Uuid,
-    /// How many partitions it has.
+    /// The partition count.
     pub partitions: i32,
     /// Always 1.
     pub replication_factor: i16,
@@ -70,18 +70,18 @@ pub type CreateTopicOutcome = (String, Result<CreatedTopic, BrokerError>);
 /// The outcome for one topic of DeleteTopics, in the request's order.
 #[derive(Clone, Debug)]
 pub struct DeletedTopic {
-    /// As asked.
+    /// The name or ID from the request.
     pub key: TopicKey,
-    /// Its name, when known.
+    /// The topic's name, if known.
     pub name: Option<Arc<str>>,
-    /// Its id, when known.
+    /// The topic's ID, if known.
     pub id: Option<Uuid>,
-    /// Whether it is gone.
+    /// `Ok` if the topic was deleted.
     pub result: Result<(), BrokerError>,
 }
 
 impl DeletedTopic {
-    /// An outcome that tells no more of its topic than the request did.
+    /// Creates a result that contains only the name or ID that the request gave.
     pub fn as_asked(key: TopicKey, result: Result<(), BrokerError>) -> Self {
         let (name, id) = match &key {
             TopicKey::Name(name) => (Some(name.clone()), None),
@@ -96,13 +96,13 @@ impl DeletedTopic {
     }
 }
 
-/// CreatePartitions of one topic.
+/// One topic of a CreatePartitions request.
 #[derive(Clone, Debug)]
 pub struct CreatePartitions {
     /// The topic's name.
     pub name: String,
-    /// How many it shall have.
+    /// The new total partition count.
     pub count: i32,
-    /// The brokers of each new partition, when assigned by hand.
+    /// The broker IDs of each new partition, if assigned manually.
     pub assignments: Option<Vec<Vec<i32>>>,
 }

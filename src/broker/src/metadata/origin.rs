@@ -1,4 +1,4 @@
-//! Where a topic comes from that is, or was, a shadow of another cluster's.
+//! The source and mirroring state of a topic that is, or was, a shadow of a topic in another cluster.
 
 use std::sync::Arc;
 
@@ -7,59 +7,60 @@ use uuid::Uuid;
 use crate::BrokerError;
 use crate::codec::{Decoder, Encoder};
 
-/// The configuration that names a shadow's source. To delete it promotes the topic.
+/// The topic configuration key that names a shadow's source. Deleting it promotes the topic.
 pub const SOURCE_CONFIG: &str = "shadow.source";
 
-/// The topic that a shadow copies.
+/// The source topic that a shadow topic mirrors.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Origin {
-    /// Brokers of its cluster, as `HOST:PORT,...`.
+    /// The source cluster's bootstrap servers, as `HOST:PORT,...`.
     pub source: Arc<str>,
-    /// The id of its cluster.
+    /// The source cluster's ID.
     pub cluster_id: Arc<str>,
-    /// Its id there; nil from brokers before Kafka 2.8.
+    /// The topic's ID in the source cluster; nil for sources before Kafka 2.8.
     pub topic_id: Uuid,
-    /// For each partition the source's leader epoch that the copy has come to. No copied batch has a later one.
+    /// For each partition, the latest source leader epoch that mirroring has reached. No mirrored batch has a higher
+    /// one.
     pub epochs: Vec<i32>,
-    /// Whether the copying has ended.
+    /// The shadow's lifecycle phase.
     pub phase: Phase,
 }
 
-/// The life of a shadow. It never goes back.
+/// The lifecycle of a shadow topic. It only moves forward.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// Records come from the source alone.
+    /// Records come only from the source.
     Following,
-    /// Records come from nobody: the partitions end their open transactions.
+    /// Mirroring has stopped, producers are still rejected, and the partitions abort their open transactions.
     Promoting {
-        /// The start in which the copying ended: leader epochs count from there.
+        /// The generation (process run) in which mirroring stopped. Leader epochs count from it.
         generation: u64,
     },
     /// An ordinary topic.
     Promoted {
-        /// As above.
+        /// The generation in which mirroring stopped.
         generation: u64,
-        /// One for each partition that was copied.
+        /// One entry per mirrored partition.
         handovers: Vec<Handover>,
     },
 }
 
-/// Where the copying of a partition ended.
+/// The point at which mirroring of a partition ended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Handover {
-    /// The first offset that is not the source's.
+    /// The first offset that did not come from the source.
     pub offset: i64,
-    /// How many transactions were open there, and were aborted.
+    /// The number of transactions that were still open and were aborted.
     pub aborted: i32,
 }
 
 impl Origin {
-    /// Whether that is the topic which is copied, and not another of its name.
+    /// Returns whether `id` is the mirrored topic rather than another with the same name. A nil ID matches any.
     pub fn is_topic(&self, id: Uuid) -> bool {
         self.topic_id == id || self.topic_id.is_nil() || id.is_nil()
     }
 
-    /// The source's epoch of a partition; -1 of one that was never copied.
+    /// Returns a partition's source leader epoch, or -1 if it was never mirrored.
     pub fn epoch(&self, partition: i32) -> i32 {
         let index = usize::try_from(partition).ok();
         index
@@ -67,8 +68,8 @@ impl Origin {
             .map_or(-1, |epoch| *epoch)
     }
 
-    /// A partition's leader epoch in this start: the source's, and after a promotion one more for it and for each
-    /// start since.
+    /// Returns a partition's leader epoch in generation `now`: the source's epoch, plus one for a promotion and one for
+    /// each restart after it.
     pub(crate) fn leader_epoch(&self, partition: i32, now: u64) -> i32 {
         let own = match self.phase {
             Phase::Following => 0,
@@ -134,7 +135,7 @@ impl Origin {
             }
             other => {
                 return Err(BrokerError::StoredMetadata(format!(
-                    "phase {other} of a shadow is not known"
+                    "unknown shadow topic phase {other}"
                 )));
             }
         };

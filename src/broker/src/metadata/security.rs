@@ -1,6 +1,6 @@
-//! What the cluster knows of users: their credentials, access rights, quotas and delegation tokens.
+//! Security metadata: SCRAM credentials, ACLs, quotas and delegation tokens.
 //!
-//! Owns how that is kept in the metadata log and in snapshots. What it means, `tailwater_security` knows.
+//! This module defines how they are stored in the metadata log and in snapshots. `tailwater_security` interprets them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,31 +21,31 @@ pub type CredentialKey = (Arc<str>, Scram);
 /// The quotas of one entity.
 pub type Quotas = std::collections::BTreeMap<QuotaKey, f64>;
 
-/// All of it. Cheap to clone: a change makes a new one that shares nearly everything.
+/// All security metadata. Cheap to clone: versions share most of their structure.
 #[derive(Clone, Debug)]
 pub struct Security {
-    /// Who may do what.
+    /// The ACLs.
     pub acls: Acls,
-    /// What users log in with.
+    /// The SCRAM credentials.
     pub credentials: Map<CredentialKey, Credential>,
-    /// Delegation tokens, by their ids.
+    /// The delegation tokens, by ID.
     pub tokens: Map<Arc<str>, Arc<Token>>,
-    /// How much users, clients and addresses may use.
+    /// The quotas of users, client IDs and IP addresses.
     pub quotas: QuotaTable,
     /// Running totals for the limits in [`super::limits`].
     pub(super) acl_usage: Usage,
     pub(super) credential_usage: Usage,
     pub(super) quota_usage: Usage,
-    /// What credentials look like to who asks for one: few differ.
+    /// The distinct salt lengths and iteration counts of credentials, which decoys for unknown users imitate.
     shapes: Arc<BTreeSet<(Scram, Shape)>>,
-    /// What the salts of users are made with that are not there. Set with the first credential.
+    /// The secret from which decoy salts for unknown users are derived. Set with the first credential.
     secret: [u8; SECRET_BYTES],
 }
 
-/// More shapes than this are not remembered.
+/// The most credential shapes that are tracked.
 const SHAPES_MAX: usize = 64;
 
-/// Bytes of the cluster's own secret.
+/// The size of the decoy secret in bytes.
 pub(crate) const SECRET_BYTES: usize = 32;
 
 impl Default for Security {
@@ -64,22 +64,22 @@ impl Default for Security {
     }
 }
 
-/// One change of it.
+/// A metadata record that changes security metadata.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum SecurityChange {
-    /// These entries are there from now on.
+    /// Adds ACLs.
     AddAcls(Vec<Acl>),
-    /// These are gone.
+    /// Removes ACLs.
     RemoveAcls(Vec<Acl>),
-    /// A user logs in with that, or not any more.
+    /// Sets a user's credential, or deletes it (`None`).
     SetCredential(Arc<str>, Scram, Option<Credential>),
-    /// The cluster's own secret.
+    /// Sets the secret for decoy salts.
     SetSecret([u8; SECRET_BYTES]),
-    /// A token is there, or has another time.
+    /// Creates a delegation token or changes its expiry.
     SetToken(Token),
-    /// A token is gone.
+    /// Removes a delegation token.
     RemoveToken(Arc<str>),
-    /// An entity has exactly these quotas.
+    /// Replaces an entity's quotas.
     SetQuotas(Entity, Quotas),
 }
 
@@ -90,7 +90,7 @@ impl Security {
         if let (Some(principal), Some(credential)) = (Principal::user(user), credential) {
             return Account::Known(principal, credential.clone());
         }
-        // It looks like one of those that there are, and always like the same.
+        // Pick one of the existing credential shapes, always the same for a given user name.
         let shapes: Vec<&Shape> = self
             .shapes
             .iter()
@@ -110,19 +110,19 @@ impl Security {
         Account::Unknown(Decoy::new(mechanism, user, &self.secret, &shape))
     }
 
-    /// By which mechanisms of passwords somebody can log in.
+    /// Returns the SCRAM mechanisms for which `user` has a credential.
     pub fn mechanisms_of(&self, user: &str) -> impl Iterator<Item = Scram> {
         let user: Arc<str> = Arc::from(user);
         let has = move |scram: &Scram| self.credentials.contains_key(&(Arc::clone(&user), *scram));
         Scram::ALL.into_iter().filter(has)
     }
 
-    /// Whether the cluster's own secret has yet to be made.
+    /// Returns whether the decoy secret has not been generated yet.
     pub(crate) fn lacks_secret(&self) -> bool {
         self.secret == [0; SECRET_BYTES]
     }
 
-    /// Setting what is set and removing what is gone are no faults: replay may meet them.
+    /// Applies a change. Idempotent, because replay may repeat changes.
     pub(crate) fn apply(&mut self, change: &SecurityChange) {
         match change {
             SecurityChange::AddAcls(acls) => self.update_acls(acls, Acls::insert),
@@ -196,7 +196,7 @@ impl Security {
         usage.replacing(old, (!new.is_empty()).then_some(bytes))
     }
 
-    /// All of it as changes from nothing: what a snapshot holds.
+    /// Returns the changes that rebuild this state from scratch, for a snapshot.
     pub(crate) fn changes(&self) -> Vec<SecurityChange> {
         let mut changes = vec![SecurityChange::SetSecret(self.secret)];
         let credentials = self
@@ -222,7 +222,7 @@ impl Security {
     }
 }
 
-/// An entry with empty names.
+/// The encoded size of an ACL with empty strings.
 const ACL_BYTES_MIN: usize = 4 + 3 * 4;
 
 impl SecurityChange {
@@ -347,7 +347,7 @@ impl SecurityChange {
 }
 
 fn unknown() -> BrokerError {
-    BrokerError::StoredMetadata("a change of users and their rights is not known".to_owned())
+    BrokerError::StoredMetadata("unknown or invalid security metadata record".to_owned())
 }
 
 fn encode_acls(acls: &[Acl], out: &mut Encoder) {
@@ -444,7 +444,7 @@ mod tests {
                 assert!(SecurityChange::decode(&mut Decoder::new(&bytes[..end])).is_err());
             }
             security.apply(&change);
-            // Once more, as replay may.
+            // Apply the change twice, as replay may.
             security.apply(&change);
         }
         let mut again = Security::default();

@@ -1,8 +1,8 @@
-//! How a change of the metadata comes about: decided on shard 0, logged, published to all shards.
+//! Runs metadata changes: decides them on shard 0, writes them to the log and publishes them to all shards.
 //!
-//! One change at a time: while one is on its way to the disk or to the shards, the next waits. A
-//! change is answered when it is durable and every shard has it. A caller that goes away, or whose
-//! time is over, stops nothing: the request is a message to shard 0, which finishes what it began.
+//! Changes run one at a time; the next waits while one is being written or published. The response is sent once the
+//! change is durable and every shard has applied it. A caller that is cancelled or times out does not stop the change,
+//! because shard 0 always finishes a request that it has received.
 
 use super::change::Change;
 use super::controller::{Controller, Decision};
@@ -26,7 +26,7 @@ use uuid::Uuid;
 /// The least time between two warnings about clamped configs, which clients can trigger at will.
 const CLAMP_WARNING_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What is asked of the controller: a call of it. See [`Inner::control`].
+/// A closure to run on the controller. See [`Inner::control`].
 pub(crate) struct ControllerRequest {
     decide: Box<Decide>,
     /// Whether the decision runs on a worker thread, because it could delay shard 0's other work.
@@ -38,7 +38,7 @@ const INLINE_ITEMS_MAX: usize = 64;
 
 type Decide = dyn FnOnce(&mut Controller) -> Decision<Outcomes> + Send;
 
-/// What that call has returned, unless its changes could not be made durable.
+/// The closure's result, or an error if its changes could not be made durable.
 pub(crate) type ControllerReply = Result<Outcomes, BrokerError>;
 type Outcomes = Box<dyn Any + Send>;
 
@@ -49,7 +49,7 @@ impl fmt::Debug for ControllerRequest {
 }
 
 impl Inner {
-    /// Has the controller decide, on whichever shard it is, once this shard's earlier changes leave room.
+    /// Runs `decide` on the controller. Waits first if this shard has too many metadata changes in flight.
     pub(crate) async fn control<T: Send + 'static>(
         &self,
         decide: impl FnOnce(&mut Controller) -> Decision<T> + Send + 'static,
@@ -68,7 +68,7 @@ impl Inner {
         self.control_now(items, decide).await
     }
 
-    /// The same for a caller that bounds its own requests.
+    /// Like [`Self::control_batch`], but bypasses the in-flight limit, for callers that limit their own requests.
     pub(crate) async fn control_now<T: Send + 'static>(
         &self,
         items: usize,
@@ -87,18 +87,18 @@ impl Inner {
         };
         Ok(*(*reply)?
             .downcast()
-            .expect("the reply belongs to the request"))
+            .expect("controller reply has the type that the request returns"))
     }
 }
 
-/// The metadata of now, and what has changed since it was published last.
+/// A metadata update: the new image and the records since the previous update.
 #[derive(Debug)]
 pub(crate) struct Publication {
     pub(crate) image: Arc<MetadataImage>,
     pub(crate) changes: Vec<Change>,
 }
 
-/// The controller with its queue. On shard 0 only.
+/// The controller and its request queue. Exists on shard 0 only.
 pub(crate) struct ControllerService {
     controller: Rc<RefCell<Controller>>,
     turn: Semaphore,
@@ -106,7 +106,7 @@ pub(crate) struct ControllerService {
 }
 
 impl ControllerService {
-    /// Takes over the controller.
+    /// Wraps `controller`.
     pub(crate) fn new(controller: Controller) -> Self {
         Self {
             controller: Rc::new(RefCell::new(controller)),
@@ -115,15 +115,15 @@ impl ControllerService {
         }
     }
 
-    /// The controller, for the snapshots of checkpoints.
+    /// Returns the controller, so that checkpoints can snapshot its state.
     pub(crate) fn controller(&self) -> Rc<RefCell<Controller>> {
         self.controller.clone()
     }
 }
 
-/// Decides and executes, in the order of the calls.
+/// Decides, logs and publishes one request. Requests run in the order of the calls.
 pub(crate) async fn control(broker: Rc<Inner>, request: ControllerRequest) -> ControllerReply {
-    let service = broker.controller.as_ref().expect("only shard 0 is asked");
+    let service = broker.controller.as_ref().expect("controller requests are sent to shard 0 only");
     let _turn = service.turn.acquire(1).await;
     let decide = |controller: &mut Controller| {
         let decision = (request.decide)(controller);
@@ -186,7 +186,7 @@ fn warn_if_clamped(service: &ControllerService, changes: &[Change]) {
     }
 }
 
-/// Whether the bug of this change's kind is planted: it is answered before it is durable.
+/// Returns whether the mutant that responds to this kind of change before it is durable is enabled.
 fn is_answered_early(change: &Change) -> bool {
     planted::is(match change {
         Change::CreateTopic { .. } | Change::CreateShadow { .. } => Planted::CreateAnsweredEarly,
@@ -204,7 +204,7 @@ pub(crate) fn fresh_topic_id() -> Uuid {
     Uuid::from_bytes(random_uuid())
 }
 
-/// Tells all shards, this one too, and waits until all have taken it over.
+/// Sends the update to all shards, including this one, and waits until all have applied it.
 async fn publish(broker: &Rc<Inner>, service: &ControllerService, changes: Vec<Change>) {
     if changes
         .iter()
@@ -219,6 +219,6 @@ async fn publish(broker: &Rc<Inner>, service: &ControllerService, changes: Vec<C
         .filter(|shard| *shard != broker.shard);
     let told = others.map(|shard| broker.call(shard, ShardRequest::Publish(publication.clone())));
     let own = broker.take_over(publication.clone());
-    // A shard that is gone is going down, and with it the process.
+    // Ignore errors: a shard is unreachable only when the process is shutting down.
     let _ = futures_util::join!(own, join_all(told));
 }

@@ -1,4 +1,4 @@
-//! The metadata as shard 0 holds it: replayed at the start, changed by the controller.
+//! The authoritative metadata on shard 0: replayed at startup and then changed by the controller.
 
 use super::Origin;
 use super::change::Change;
@@ -13,29 +13,29 @@ use std::sync::Arc;
 use tailwater_storage::TopicEra;
 use uuid::Uuid;
 
-/// The format of snapshots.
+/// The current snapshot format version.
 const SNAPSHOT_VERSION: u8 = 3;
-/// The last one that has nothing of shadows.
+/// The last snapshot version without shadow topics.
 const WITHOUT_ORIGINS: u8 = 2;
-/// The last one that has nothing of users.
+/// The last snapshot version without security metadata.
 const WITHOUT_USERS: u8 = 1;
 
-/// How many topics a sentence about all of them names.
+/// The most topics that a warning lists by name.
 const TOLD_TOPICS_MAX: usize = 3;
 
-/// A topic with an empty name, no overrides.
+/// The encoded size of a topic with an empty name and no overrides.
 const TOPIC_BYTES_MIN: usize = 16 + 4 + 4 + 8 + 4;
 
-/// What is stored about the cluster.
+/// The persistent cluster metadata.
 #[derive(Clone, Debug)]
 pub struct MetadataState {
     image: MetadataImage,
-    /// The first producer id that was never granted.
+    /// The lowest producer ID that has never been allocated.
     next_producer_id: i64,
 }
 
 impl MetadataState {
-    /// The state of a new data directory.
+    /// Creates the state of a new data directory.
     pub fn new(settings: Arc<BrokerSettings>) -> Self {
         Self {
             image: MetadataImage::new(settings),
@@ -43,10 +43,10 @@ impl MetadataState {
         }
     }
 
-    /// The state that a snapshot and the entries after it give.
+    /// Rebuilds the state from a snapshot and the log entries after it.
     ///
     /// # Errors
-    /// `StoredMetadata` when they cannot be understood.
+    /// `StoredMetadata` if they cannot be decoded.
     pub fn replay(
         settings: Arc<BrokerSettings>,
         snapshot: Option<&[u8]>,
@@ -96,14 +96,14 @@ impl MetadataState {
         })
     }
 
-    /// The topics that there are, as recovery has to know them.
+    /// Returns the information about live topics that recovery needs.
     pub fn topic_eras(&self) -> BTreeMap<Uuid, TopicEra> {
         let era = |partitions| TopicEra { partitions };
         let topics = self.image.topics();
         topics.map(|t| (t.id, era(t.partitions))).collect()
     }
 
-    /// The image of now.
+    /// Returns the current image.
     pub fn image(&self) -> &MetadataImage {
         &self.image
     }
@@ -112,9 +112,8 @@ impl MetadataState {
         self.next_producer_id
     }
 
-    /// Applies a change. It fails only for what the controller never logs. Replay may meet changes
-    /// that the snapshot has already (a checkpoint is taken while changes go on), so setting what
-    /// is set and deleting what is gone are no faults.
+    /// Applies a record. Fails only for records that the controller never writes. Idempotent, because checkpoints are
+    /// taken concurrently with changes and replay may repeat records that the snapshot already includes.
     pub(crate) fn apply(&mut self, change: &Change) -> Result<(), BrokerError> {
         match change {
             Change::CreateTopic {
@@ -175,7 +174,7 @@ impl MetadataState {
     fn set_origin(&mut self, id: Uuid, origin: Arc<Origin>) {
         if let Some(topic) = self.image.topic_by_id(id) {
             let copied =
-                i32::try_from(origin.epochs.len()).expect("an entry of the log holds fewer");
+                i32::try_from(origin.epochs.len()).expect("partition count fits in i32");
             self.image.insert(Topic {
                 partitions: topic.partitions.max(copied),
                 origin: Some(origin),
@@ -201,7 +200,7 @@ impl MetadataState {
             && other.id != id
         {
             return Err(BrokerError::StoredMetadata(format!(
-                "topic {name} is there twice"
+                "duplicate topic name {name}"
             )));
         }
         if self
@@ -210,7 +209,7 @@ impl MetadataState {
             .is_some_and(|other| other.name != *name)
         {
             return Err(BrokerError::StoredMetadata(format!(
-                "topic id {id} is there twice"
+                "duplicate topic ID {id}"
             )));
         }
         self.image.insert(Topic {
@@ -225,7 +224,7 @@ impl MetadataState {
         Ok(())
     }
 
-    /// The whole state in bytes, for checkpoints.
+    /// Encodes the whole state for a checkpoint.
     pub fn snapshot(&self) -> Bytes {
         let mut out = Encoder::default();
         out.u8(SNAPSHOT_VERSION);
@@ -261,7 +260,7 @@ impl MetadataState {
         let version = from.u8()?;
         if !(WITHOUT_USERS..=SNAPSHOT_VERSION).contains(&version) {
             return Err(BrokerError::StoredMetadata(format!(
-                "format {version} of a snapshot is not known"
+                "unknown metadata snapshot version {version}"
             )));
         }
         let next_producer_id = from.i64()?;

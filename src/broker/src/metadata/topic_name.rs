@@ -2,13 +2,13 @@
 
 use crate::BrokerError;
 
-/// The longest name.
+/// The maximum length of a topic name.
 const TOPIC_NAME_BYTES_MAX: usize = 249;
 
-/// Checks a name by Kafka's rules.
+/// Validates a topic name by Kafka's rules.
 ///
 /// # Errors
-/// `InvalidTopic` in Kafka's words.
+/// `InvalidTopic`, with Kafka's message.
 pub fn check_topic_name(name: &str) -> Result<(), BrokerError> {
     let fault = if name.is_empty() {
         "the empty string is not allowed".to_owned()
@@ -34,12 +34,12 @@ fn is_legal(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-')
 }
 
-/// What names have in common that Kafka holds for colliding: its metrics write '.' as '_'.
+/// Returns a key that is equal for colliding names. Kafka treats '.' and '_' as the same, because its metric names do.
 pub(crate) fn collision_key(name: &str) -> String {
     name.replace('.', "_")
 }
 
-/// Names that can collide with others at all.
+/// Returns whether `name` contains a character that can cause a collision.
 pub(crate) fn can_collide(name: &str) -> bool {
     name.contains(['.', '_'])
 }

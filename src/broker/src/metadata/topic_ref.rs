@@ -1,29 +1,29 @@
-//! How a request names a topic.
+//! References to topics in requests.
 
 use std::sync::Arc;
 use uuid::Uuid;
 
-/// A topic as a request named it, already looked up: see `MetadataImage::resolve_name` and
-/// `resolve_id`. Outcomes come in the order of the request, so the caller keeps the name.
+/// A request's topic after lookup by `MetadataImage::resolve_name` or `resolve_id`. It omits the name: results are in
+/// request order, so the caller still has it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TopicTarget {
     /// The topic's id.
     Known(Uuid),
-    /// No topic has the name that was given.
+    /// The topic name does not exist.
     UnknownName,
-    /// No topic has the id that was given.
+    /// The topic ID does not exist.
     UnknownId,
-    /// Whoever asks may not have it, whether there is one or not.
+    /// The principal is not authorized for the topic, whether or not it exists.
     Denied,
-    /// The same of the transactional id that the request names: nothing of it is done.
+    /// The principal is not authorized for the request's transactional ID, so the whole request is rejected.
     DeniedTransaction,
 }
 
-/// A topic by name or by id, as fetch sessions and administrative requests keep it.
+/// A topic name or ID, as stored by fetch sessions and administrative requests.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum TopicKey {
-    /// By name.
+    /// A topic name.
     Name(Arc<str>),
-    /// By id.
+    /// A topic ID.
     Id(Uuid),
 }

@@ -1,4 +1,4 @@
-//! The owner's side of questions about offsets.
+//! The owning shard's side of offset requests.
 
 use super::{EpochEnd, EpochQuery, Isolation, OffsetFound, OffsetQuery};
 use crate::broker::Inner;
@@ -19,14 +19,14 @@ const EARLIEST_LOCAL: i64 = -4;
 const LATEST_TIERED: i64 = -5;
 const EARLIEST_PENDING_UPLOAD: i64 = -6;
 
-/// Nothing was found, which is no error.
+/// The result when no offset matches, which is not an error.
 const NOTHING: OffsetFound = OffsetFound {
     timestamp: -1,
     offset: -1,
     leader_epoch: -1,
 };
 
-/// Looks offsets up, one after the other.
+/// Looks up the offsets sequentially.
 pub(crate) async fn answer_list_offsets(
     broker: Rc<Inner>,
     isolation: Isolation,
@@ -66,7 +66,7 @@ async fn list_offset(
         }),
         EARLIEST | EARLIEST_LOCAL => {
             let offset = partition.log_start();
-            // Kafka tells the epoch of the first record, and of an empty log its own.
+            // Kafka returns the epoch of the first record, or the current epoch for an empty log.
             let leader_epoch = log.epoch_at(offset).unwrap_or_else(|| log.leader_epoch());
             Ok(OffsetFound {
                 timestamp: -1,
@@ -74,16 +74,16 @@ async fn list_offset(
                 leader_epoch,
             })
         }
-        // No tier: nothing is in it, and nothing waits to go there.
+        // There is no tiered storage, so nothing is tiered or pending upload.
         LATEST_TIERED | EARLIEST_PENDING_UPLOAD => Ok(NOTHING),
         MAX_TIMESTAMP => {
-            // Kafka names no other record where the one with the largest timestamp may not be read yet.
+            // Like Kafka, return nothing if the record with the largest timestamp is not visible yet.
             let hit = log.max_timestamp(partition.high_watermark().0).await?;
             Ok(found(hit.filter(|hit| hit.offset < upto)))
         }
         timestamp if timestamp >= 0 => Ok(found(log.offset_for_timestamp(timestamp, upto).await?)),
         other => Err(BrokerError::UnsupportedVersion(format!(
-            "{other} is no timestamp to look for"
+            "Unsupported ListOffsets timestamp {other}."
         ))),
     }
 }
@@ -96,7 +96,7 @@ fn found(hit: Option<TimestampHit>) -> OffsetFound {
     })
 }
 
-/// Tells where epochs end.
+/// Looks up the end offsets of leader epochs.
 pub(crate) fn answer_epoch_ends(
     broker: &Inner,
     queries: &[(TopicPartition, EpochQuery)],
@@ -106,7 +106,7 @@ pub(crate) fn answer_epoch_ends(
         let partition = partitions.find(*tp)?;
         partition.check_in_service()?;
         partition.check_epoch(query.current_leader_epoch)?;
-        // Below the high watermark only, as Kafka answers consumers.
+        // Cap the result at the high watermark, as Kafka does for consumers.
         let end = partition
             .log()
             .epoch_end(query.leader_epoch, partition.high_watermark().0);
@@ -119,7 +119,7 @@ pub(crate) fn answer_epoch_ends(
     queries.iter().map(answer).collect()
 }
 
-/// Moves log starts up, and waits until that is durable.
+/// Advances log start offsets and waits until they are durable.
 pub(crate) async fn answer_delete_records(
     broker: Rc<Inner>,
     parts: Vec<(TopicPartition, i64)>,
@@ -160,12 +160,12 @@ fn advance_log_start(
         });
     }
     partition.log().advance_log_start(target)?;
-    // Retention, or another request, may have moved it further just now, and that is not durable yet.
+    // Retention or another request may just have advanced the log start further; that must become durable too.
     let told = target.max(log_start);
     Ok((told, Position::LogStart(partition, told)))
 }
 
-/// Tells how many bytes partitions hold; -1 for one that is not here.
+/// Returns the size of each partition in bytes, or -1 if it is not on this shard.
 pub(crate) fn answer_log_sizes(broker: &Inner, tps: &[TopicPartition]) -> Vec<i64> {
     let partitions = broker.partitions.borrow();
     let size = |tp: &TopicPartition| {

@@ -1,4 +1,4 @@
-//! The asking side of questions about offsets: one message to each owner for a whole request.
+//! The requesting shard's side of offset requests: sends one message per owning shard.
 
 use super::answer::{answer_delete_records, answer_list_offsets};
 use super::{
@@ -18,7 +18,7 @@ use tailwater_shards::{ShardId, timeout};
 use tailwater_storage::TopicPartition;
 
 impl Broker {
-    /// Looks up offsets; one outcome for each query, in order.
+    /// Handles ListOffsets. Returns one result per query, in order.
     pub async fn list_offsets(
         &self,
         isolation: Isolation,
@@ -42,7 +42,7 @@ impl Broker {
         .await
     }
 
-    /// Where leader epochs end; one outcome for each query, in order.
+    /// Handles OffsetForLeaderEpoch. Returns one result per query, in order.
     pub async fn epoch_ends(&self, queries: Vec<EpochQuery>) -> Vec<Result<EpochEnd, BrokerError>> {
         let broker = &self.inner;
         let route = |query: EpochQuery| self.route(query.topic, query.partition, query);
@@ -57,7 +57,7 @@ impl Broker {
         .await
     }
 
-    /// Moves log starts up, durably; one outcome for each part, in order.
+    /// Durably advances log start offsets. Returns one result per partition, in order.
     pub async fn delete_records(
         &self,
         parts: Vec<DeleteRecords>,
@@ -86,8 +86,8 @@ impl Broker {
         .await
     }
 
-    /// Sizes of partitions; of this shard's only if it answers for itself alone.
-    /// Partitions that are not there are left out, as Kafka does.
+    /// Returns partition sizes; only this shard's on a [`Broker::direct`] handle. As in Kafka, unknown partitions are
+    /// omitted.
     pub async fn describe_log_dirs(&self, query: LogDirQuery) -> Result<LogDir, BrokerError> {
         let (broker, reach) = (&self.inner, self.reach);
         let image = broker.image();
@@ -144,7 +144,7 @@ impl Broker {
         .await
     }
 
-    /// A question about a partition, with the shard that is to be asked.
+    /// Resolves a partition and pairs its query with the shard that owns it.
     fn route<Q>(
         &self,
         topic: TopicTarget,
@@ -160,7 +160,7 @@ impl Broker {
     }
 }
 
-/// What coordinators live by is not for others to delete.
+/// Rejects DeleteRecords for internal topics, which hold coordinator state, and for shadow topics.
 fn check_deletable(broker: &Inner, topic: TopicTarget) -> Result<(), BrokerError> {
     let image = broker.image();
     let TopicTarget::Known(id) = topic else {
@@ -184,7 +184,7 @@ fn wanted_partitions(image: &MetadataImage, query: LogDirQuery) -> Vec<(Arc<str>
         });
         return all.collect();
     };
-    // A topic or partition named twice is told once.
+    // A repeated topic or partition is reported once.
     let mut wanted = BTreeMap::new();
     for (name, partitions) in topics {
         let Some(topic) = image.topic(&name) else {

@@ -1,4 +1,4 @@
-//! Questions about offsets: ListOffsets, OffsetForLeaderEpoch, DeleteRecords, DescribeLogDirs.
+//! Offset requests: ListOffsets, OffsetForLeaderEpoch, DeleteRecords and DescribeLogDirs.
 
 mod answer;
 mod ask;
@@ -7,7 +7,7 @@ use crate::BrokerError;
 use crate::metadata::TopicTarget;
 use std::sync::Arc;
 
-/// ListOffsets of one partition.
+/// One partition of a ListOffsets request.
 #[derive(Clone, Copy, Debug)]
 pub struct OffsetQuery {
     /// The topic, already looked up.
@@ -21,10 +21,10 @@ pub struct OffsetQuery {
     pub timestamp: i64,
 }
 
-/// The answer to an [`OffsetQuery`]; -1 where Kafka says -1.
+/// The result of an [`OffsetQuery`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OffsetFound {
-    /// The timestamp found, -1 if there is none to tell.
+    /// The record's timestamp, or -1 if there is none.
     pub timestamp: i64,
     /// The offset, -1 for none.
     pub offset: i64,
@@ -32,7 +32,7 @@ pub struct OffsetFound {
     pub leader_epoch: i32,
 }
 
-/// OffsetForLeaderEpoch of one partition.
+/// One partition of an OffsetForLeaderEpoch request.
 #[derive(Clone, Copy, Debug)]
 pub struct EpochQuery {
     /// The topic, already looked up.
@@ -41,58 +41,58 @@ pub struct EpochQuery {
     pub partition: i32,
     /// The leader epoch that the caller knows, -1 for none.
     pub current_leader_epoch: i32,
-    /// The epoch asked about.
+    /// The epoch whose end offset is requested.
     pub leader_epoch: i32,
 }
 
-/// The answer to an [`EpochQuery`].
+/// The result of an [`EpochQuery`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EpochEnd {
-    /// The largest epoch not above the one asked about, -1 for none.
+    /// The highest epoch that is not above the requested one, or -1 for none.
     pub leader_epoch: i32,
-    /// Where it ends, -1 for none.
+    /// The end offset of that epoch, or -1 for none.
     pub end_offset: i64,
 }
 
-/// DeleteRecords of one partition.
+/// One partition of a DeleteRecords request.
 #[derive(Clone, Copy, Debug)]
 pub struct DeleteRecords {
     /// The topic, already looked up.
     pub topic: TopicTarget,
     /// The partition's index.
     pub partition: i32,
-    /// The new log start, -1 for the high watermark.
+    /// The new log start offset, or -1 for the high watermark.
     pub offset: i64,
 }
 
-/// DescribeLogDirs: which partitions; `None` is all.
+/// The partitions of a DescribeLogDirs request; `None` means all.
 pub type LogDirQuery = Option<Vec<(Arc<str>, Vec<i32>)>>;
 
 /// A topic's name, and (index, size in bytes) of its partitions.
 pub type TopicSizes = (Arc<str>, Vec<(i32, i64)>);
 
-/// The one log directory of this broker.
+/// The broker's single log directory.
 #[derive(Clone, Debug)]
 pub struct LogDir {
-    /// Its path.
+    /// The directory's path.
     pub path: String,
-    /// Size of its volume.
+    /// The size of the directory's volume.
     pub total_bytes: i64,
-    /// What is free on it.
+    /// The free space on the volume.
     pub usable_bytes: i64,
-    /// The partitions asked about that are there.
+    /// The sizes of the requested partitions that exist.
     pub topics: Vec<TopicSizes>,
 }
 
-/// The outcome of one DeleteRecords part: the new low watermark.
+/// The DeleteRecords result of one partition: the new low watermark.
 pub type LowWatermark = Result<i64, BrokerError>;
 
-/// What a reader may see.
+/// A consumer's isolation level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Isolation {
-    /// Up to the high watermark.
+    /// Reads up to the high watermark.
     ReadUncommitted,
-    /// Up to the last stable offset.
+    /// Reads up to the last stable offset.
     ReadCommitted,
 }
 

@@ -1,4 +1,4 @@
-//! A partition whose leader is elsewhere: it takes batches as they come, and goes back when the leader has.
+//! Follower operations for shadow partitions: appends the source's batches unchanged, and truncates on divergence.
 
 use bytes::Bytes;
 use tailwater_record::{BatchHeader, batches};
@@ -10,22 +10,22 @@ use super::{HighWatermark, LastStableOffset, Partition, Service};
 use crate::BrokerError;
 use crate::producer_state::ProducerStates;
 
-/// So much is read for its producers before others have their turn.
+/// Bytes read between yields when rebuilding producer state.
 const REPLAY_STEP_BYTES: usize = 256 << 10;
 
-/// How a copy gives up records.
+/// The truncation that a shadow partition needs to match its source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Back {
-    /// Batches stay that lie wholly below this offset.
+    /// Keeps the batches that lie entirely below this offset.
     TruncateTo(i64),
-    /// The same, and the source may ask for more: it has an epoch of which the copy has no batch.
+    /// Like `TruncateTo`, but further truncation may follow, because the local log has no batch of the source's epoch.
     StepTo(i64),
-    /// Nothing stays, and the log begins at this offset.
+    /// Deletes all records and restarts the log at this offset.
     RestartAt(i64),
 }
 
 impl Partition {
-    /// Says why it takes nothing of a source now, if so.
+    /// Fails unless the partition is available and still mirrors its source.
     pub(crate) fn check_following(&self) -> Result<(), BrokerError> {
         self.check_in_service()?;
         self.topic()
@@ -38,14 +38,14 @@ impl Partition {
         self.service.get() == Service::Truncating
     }
 
-    /// Clients of a shadow are told the source's epoch that the metadata has.
+    /// Adopts the source's leader epoch from the metadata, so that clients of the shadow topic see it.
     pub(super) fn learn_epoch(&self) {
         if let Some(origin) = self.topic().followed() {
             self.log.learn_epoch(origin.epoch(self.tp.partition));
         }
     }
 
-    /// Appends a batch of the source, of an epoch that the metadata knows.
+    /// Appends a batch from the source. Its leader epoch must already be in the metadata.
     pub(crate) fn append_copy(
         &self,
         batch: Bytes,
@@ -70,8 +70,8 @@ impl Partition {
         Ok(())
     }
 
-    /// Goes back, and awaits `announce` before readers are served again: with the next epoch they ask where their
-    /// own has ended (KIP-320). Await it to its end.
+    /// Truncates the log and awaits `announce` before serving reads again, so that consumers see the new epoch and
+    /// validate their position (KIP-320). Not cancellation safe.
     pub(crate) async fn go_back(
         &self,
         back: Back,
@@ -110,7 +110,7 @@ impl Partition {
         Ok(())
     }
 
-    /// The producers of the last batches below an offset, with every transaction that is open there.
+    /// Rebuilds producer state from the last batches below `offset`, including every transaction open at that offset.
     async fn producers_below(&self, offset: i64) -> Result<ProducerStates, BrokerError> {
         let mut producers = ProducerStates::default();
         if planted::is(Planted::ProducersNotCutBack) {

@@ -1,4 +1,4 @@
-//! The owner's side of a produce: idempotence, append, and the wait for what `acks` promises.
+//! The owning shard's side of a produce: idempotence checks, the append, and the wait for `acks`.
 
 use super::check::Checked;
 use super::part::{OpenPart, Part};
@@ -17,7 +17,7 @@ use tailwater_shards::planted::{self, Planted};
 use tailwater_shards::{Counter, Instant, ShardId, count, now, poll_began, timeout, wall_clock_ms};
 use tailwater_storage::{StorageError, Sync};
 
-/// Parts of a produce. They go to their owner in this, and come back in it.
+/// Partitions of a Produce request. The same value carries the batches to their owning shard and the results back.
 #[derive(Debug)]
 pub(crate) struct Share {
     pub(super) acks: Acks,
@@ -26,7 +26,7 @@ pub(crate) struct Share {
     pub(super) times: ProduceTimes,
 }
 
-/// Whether the log takes batches now, and none queue for it.
+/// Returns whether the WAL has space and no earlier append is queued for it.
 pub(super) fn has_room(broker: &Inner) -> bool {
     broker.append_gate.available() > 0 && broker.storage.has_room()
 }
@@ -41,12 +41,12 @@ impl Share {
         }
     }
 
-    /// The parts that no owner has taken.
+    /// Returns the partitions that are still to be appended.
     pub(super) fn open(&self) -> impl Iterator<Item = &OpenPart> {
         self.parts.iter().filter_map(Part::open)
     }
 
-    /// Refuses the open parts that `refusal` has an error for.
+    /// Fails each pending partition for which `refusal` returns an error.
     pub(super) fn refuse(&mut self, refusal: impl Fn(&OpenPart) -> Option<BrokerError>) {
         for part in &mut self.parts {
             if let Some(error) = part.open().and_then(&refusal) {
@@ -55,7 +55,7 @@ impl Share {
         }
     }
 
-    /// Moves an owner's open parts to a share of their own.
+    /// Moves the pending partitions that `owner` owns into a separate value.
     pub(super) fn split_off(&mut self, owner: ShardId) -> Box<Share> {
         let mut share = Box::new(Share::new(self.acks, self.timeout));
         for part in &mut self.parts {
@@ -66,8 +66,8 @@ impl Share {
         share
     }
 
-    /// Takes back what was split off; `None`: its owner has stopped. The times are those of the share that
-    /// was done last.
+    /// Merges in the results from `owner`; `None` means that the shard has stopped. Keeps the timings of the shard that
+    /// finished last.
     pub(super) fn merge(&mut self, owner: ShardId, mut back: Option<Box<Share>>) {
         let is_away = |part: &&mut Part| matches!(part, Part::Away(at) if *at == owner);
         for (index, part) in self.parts.iter_mut().filter(is_away).enumerate() {
@@ -81,10 +81,9 @@ impl Share {
         }
     }
 
-    /// Appends at the owner, and waits for what `acks` promises. The first poll fixes the order.
+    /// Appends on the owning shard and waits until `acks` is satisfied. The first poll fixes the order.
     ///
-    /// The log takes no more while its WAL is full. Then shares queue in their order, each for no
-    /// longer than its request's timeout.
+    /// While the WAL is full, appends queue in order, each for at most its request's timeout.
     pub(crate) async fn append(mut self: Box<Self>, broker: Rc<Inner>) -> Box<Self> {
         self.times.taken_ns = now().as_nanos();
         let mut turn = None;
@@ -107,7 +106,7 @@ impl Share {
     }
 
     fn give_up(&mut self, broker: &Inner) {
-        tracing::debug!(acks = ?self.acks, "the log had no room within the request's timeout");
+        tracing::debug!(acks = ?self.acks, "produce timed out waiting for WAL space");
         self.times = ProduceTimes::default();
         self.refuse(|part| {
             let partition = broker.partitions.borrow().find(part.tp);
@@ -118,7 +117,7 @@ impl Share {
         });
     }
 
-    /// Ready when what [`append_now`] has appended is as `acks` promises, or has been refused for want of that.
+    /// Completes when the batches from [`append_now`] satisfy `acks`. If the wait fails, their results become errors.
     pub(super) fn poll_acknowledged(
         &mut self,
         until: &mut Until,
@@ -141,12 +140,12 @@ impl Share {
     }
 }
 
-/// Appends the open parts that this shard owns, and tells `until` what to wait for.
+/// Appends the pending partitions that this shard owns, and registers their end offsets with `until`.
 ///
-/// Never inlined: profiles count requests by the calls of this function.
+/// Never inlined, because profiles count requests by the calls of this function.
 #[inline(never)]
 pub(super) fn append_now(share: &mut Share, until: &mut Until, now_ms: i64) {
-    // A commit promises stable storage for all that was acknowledged in it, whatever its topics promise.
+    // A committed transaction must be durable, so its batches are fsynced regardless of the topic's configuration.
     let is_transactional = share.open().any(|part| part.transaction.is_some());
     let is_transactional = planted::twist(Planted::CachedNotSettled, is_transactional, |_| false);
     until.acks = match share.acks {
@@ -154,8 +153,8 @@ pub(super) fn append_now(share: &mut Share, until: &mut Until, now_ms: i64) {
         acks => acks,
     };
     until.due = Some(Instant::from_nanos(share.times.taken_ns) + share.timeout);
-    // A new batch that has to be durable has its commit synced unasked. Of anything else the log is
-    // told at once: the first poll may come late, when the connection's earlier answers have left.
+    // A new durable batch triggers its own WAL fsync. In all other cases, notify the log now: the first poll may come
+    // late, after the connection's earlier responses have been sent.
     let mut tells_log = until.acks == Acks::Leader;
     for part in &mut share.parts {
         let open = match part {
@@ -181,13 +180,13 @@ pub(super) fn append_now(share: &mut Share, until: &mut Until, now_ms: i64) {
     share.times.done_ns = share.times.appended_ns;
 }
 
-/// A batch that the log has.
+/// A batch that is in the log.
 struct AppendedBatch {
     produced: Produced,
     partition: Rc<Partition>,
-    /// The offset after it.
+    /// The offset after the batch.
     end: i64,
-    /// It had been appended before.
+    /// Whether the batch is a duplicate of an earlier append.
     repeated: bool,
 }
 
@@ -223,7 +222,7 @@ fn append_part(
     } else {
         Verdict::New
     };
-    // A repeated batch is acknowledged by the condition of the first one.
+    // A duplicate is acknowledged only once the original batch satisfies `acks`.
     let (base_offset, last_offset, repeated) = match verdict {
         Verdict::New => {
             let (base, last) = append_new(broker, &partition, checked, now_ms)?;
@@ -248,7 +247,7 @@ fn append_part(
     })
 }
 
-/// Appends a batch; its first and last offset.
+/// Appends a batch and returns its first and last offset.
 fn append_new(
     broker: &Inner,
     partition: &Partition,

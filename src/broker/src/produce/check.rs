@@ -1,4 +1,4 @@
-//! The checks of a produced batch that need no partition: on the shard that has the connection.
+//! Validation of a produced batch that needs no partition state. It runs on the connection's shard.
 
 use super::ProduceRefusal;
 use crate::BrokerError;
@@ -10,7 +10,7 @@ use tailwater_record::{
     TimestampType, ValidationRules, Walk, Workspace, rewrite, validate,
 };
 
-/// A batch that may be appended.
+/// A validated batch, ready to append.
 #[derive(Debug)]
 pub(crate) struct Checked {
     /// One whole batch.
@@ -20,19 +20,19 @@ pub(crate) struct Checked {
     pub(crate) log_append_time_ms: i64,
 }
 
-/// Why a batch was refused.
+/// A validation failure.
 #[derive(Debug)]
 pub(crate) struct Refused {
     pub(crate) refusal: Box<ProduceRefusal>,
-    /// Kafka tells the log start with it: it does for what it finds once it has the partition.
+    /// Whether the response includes the log start offset, as Kafka's does for errors found after partition lookup.
     pub(crate) tells_log_start: bool,
-    /// Kafka finds it in the request, before it looks at acks.
+    /// Whether Kafka detects this error before it validates `acks`.
     pub(crate) before_acks: bool,
     /// The records decompress to more than the limit that the check was given.
     pub(crate) exceeds_limit: bool,
 }
 
-/// What Kafka finds wrong with a batch before it looks at the request's acks.
+/// Returns the batch error that Kafka would report ahead of an invalid `acks`, if any.
 pub(crate) fn refusal_before_acks(
     batch: &[u8],
     topic: &Topic,
@@ -50,7 +50,7 @@ pub(crate) fn refusal_before_acks(
     refused.before_acks.then_some(refused.refusal)
 }
 
-/// Checks what a request has for one partition, and rewrites it where the topic asks for that.
+/// Validates one partition's batch, and rewrites it if the topic's configuration requires that.
 pub(crate) fn check(
     batch: Bytes,
     topic: &Topic,
@@ -90,13 +90,13 @@ pub(crate) fn check(
 
 fn rules(config: &TopicConfig, zstd_allowed: bool) -> ValidationRules {
     ValidationRules {
-        // Compaction has to know every key: what it cannot read it would keep for ever.
+        // Compaction must be able to read every key; an unreadable batch would be kept forever.
         walk: if config.validate_records || config.compact {
             Walk::Records
         } else {
             Walk::HeaderOnly
         },
-        batch_bytes_max: usize::try_from(config.max_message_bytes).expect("its least value is 0"),
+        batch_bytes_max: usize::try_from(config.max_message_bytes).expect("config minimum is 0"),
         timestamp_type: match config.log_append_time {
             true => TimestampType::LogAppendTime,
             false => TimestampType::CreateTime,
@@ -110,7 +110,7 @@ fn rules(config: &TopicConfig, zstd_allowed: bool) -> ValidationRules {
     }
 }
 
-/// `None`: as the producer sent it.
+/// Converts the topic's compression setting. `None` keeps the producer's codec.
 fn compression(wanted: Compression) -> Option<RecordCompression> {
     let (codec, level) = match wanted {
         Compression::Producer => return None,
@@ -120,7 +120,7 @@ fn compression(wanted: Compression) -> Option<RecordCompression> {
         Compression::Lz4(level) => (Codec::Lz4, level),
         Compression::Zstd(level) => (Codec::Zstd, level),
     };
-    // A level that the table of configurations allows and the codec does not is taken as none.
+    // Fall back to the codec's default for a level that the configuration allows but the codec does not.
     Some(
         RecordCompression::with_level(codec, level)
             .unwrap_or_else(|_| RecordCompression::of(codec)),

@@ -23,7 +23,7 @@ const EXPECTED_RATIO: usize = 16;
 /// recompressed, and error messages.
 const GROWTH_BYTES_MAX: usize = 16 << 20;
 
-/// How long one request may go on validating. It holds working memory that other large requests wait for.
+/// The time limit for validating one request, which holds working memory that other large requests wait for.
 const ELAPSED_MAX: Duration = Duration::from_secs(5);
 
 /// The share of a slice that one attempt to validate a batch may use.

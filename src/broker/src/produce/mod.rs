@@ -1,4 +1,4 @@
-//! Produce: check, hand over to the owners, wait for what `acks` promises.
+//! Produce handling: validates batches, sends them to their owning shards, and waits for `acks`.
 
 mod append;
 mod check;
@@ -13,23 +13,23 @@ use crate::transaction::ProducerTransaction;
 use std::time::Duration;
 use tailwater_storage::CommitTimes;
 
-/// What a Produce request says of all its batches.
+/// The request-level parameters of a Produce request.
 #[derive(Debug)]
 pub struct ProduceTerms {
-    /// As on the wire: -1 (all), 0 or 1; anything else is refused for each partition.
+    /// The wire value: -1 (all), 0 or 1. Any other value fails every partition.
     pub acks: i16,
-    /// zstd may be used: Produce from version 7 on.
+    /// Whether zstd is allowed (Produce version 7 and above).
     pub zstd_allowed: bool,
-    /// Topics of the broker's own may be written to: to Kafka's own administrative client alone.
+    /// Whether internal topics may be written, which only Kafka's admin client may do.
     pub internal_allowed: bool,
-    /// The transaction that its transactional batches belong to.
+    /// The transaction that the request's transactional batches belong to.
     pub transaction: Option<ProducerTransaction>,
-    /// How long the acknowledgement may take.
+    /// The longest wait for the acknowledgement.
     pub timeout: Duration,
 }
 
 impl ProduceTerms {
-    /// Those of a current client outside a transaction.
+    /// Creates the parameters of a non-transactional request from a current client.
     pub fn new(acks: i16, timeout: Duration) -> Self {
         Self {
             acks,
@@ -41,48 +41,48 @@ impl ProduceTerms {
     }
 }
 
-/// When batches passed each step at their owner, on the monotonic clock. Zeros where nothing was appended.
+/// Monotonic timestamps of a produce's stages on the owning shard. All zero if nothing was appended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ProduceTimes {
-    /// They were sent to another shard; 0 if they stayed here.
+    /// When the batches were sent to another shard; 0 if they were appended locally.
     pub sent_ns: u64,
-    /// The owner took them.
+    /// When the owning shard received the batches.
     pub taken_ns: u64,
-    /// They were appended in memory.
+    /// When the batches were appended in memory.
     pub appended_ns: u64,
-    /// The commit that they waited for; zeros if they waited for none.
+    /// The timings of the WAL batch that the produce waited for; zeros if it did not wait.
     pub commit: CommitTimes,
-    /// What `acks` promises held at the owner.
+    /// When `acks` was satisfied on the owning shard.
     pub done_ns: u64,
 }
 
-/// Where a batch went.
+/// The result of a successful append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Produced {
-    /// The offset of its first record. A duplicate has that of the first append.
+    /// The offset of the batch's first record. For a duplicate, that of the original.
     pub base_offset: i64,
     /// The broker's time when the topic says `LogAppendTime`, else -1.
     pub log_append_time_ms: i64,
-    /// The partition's first offset.
+    /// The partition's log start offset.
     pub log_start_offset: i64,
 }
 
-/// Why a batch was refused.
+/// The error details for a rejected batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProduceRefusal {
     /// The error of the whole batch.
     pub error: BrokerError,
-    /// The `error_message` of the answer; `None` is null.
+    /// The response's `error_message`; `None` means null.
     pub message: Option<String>,
-    /// Records to blame: index in the batch and sentence.
+    /// The invalid records: index in the batch, and message.
     pub record_errors: Vec<(i32, Option<String>)>,
-    /// The partition's first offset, -1 when not known.
+    /// The partition's log start offset, or -1 if unknown.
     pub log_start_offset: i64,
 }
 
 impl From<BrokerError> for Box<ProduceRefusal> {
-    /// As Kafka answers it: without a sentence, which it sends for single records only. A shadow names
-    /// its source.
+    /// Omits the message, as Kafka does except for record-level errors. Only the shadow topic error keeps it, to name
+    /// the source.
     fn from(error: BrokerError) -> Self {
         Self::new(ProduceRefusal {
             message: matches!(error, BrokerError::Shadowed { .. }).then(|| error.to_string()),
@@ -93,7 +93,7 @@ impl From<BrokerError> for Box<ProduceRefusal> {
     }
 }
 
-/// What became of the batch for one partition.
+/// The produce result of one partition.
 pub type PartOutcome = Result<Produced, Box<ProduceRefusal>>;
 
 pub(crate) use append::Share;

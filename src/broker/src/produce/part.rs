@@ -1,40 +1,40 @@
-//! What a produce has for one partition: a batch, which becomes its outcome where it stands.
+//! The state of one partition within a Produce request.
 
 use super::check::Checked;
 use super::{PartOutcome, ProduceRefusal};
 use tailwater_shards::ShardId;
 use tailwater_storage::TopicPartition;
 
-/// See the module.
+/// One partition of a produce: first its batch, then replaced in place by its result.
 #[derive(Debug)]
 pub(super) enum Part {
-    /// On its way to the log.
+    /// The batch is waiting to be appended.
     Open(OpenPart),
-    /// In a share that this owner has, which brings the outcome back.
+    /// The batch was handed to this shard, which returns the result.
     Away(ShardId),
-    /// Appended or refused. An append is acknowledged only when its share's wait is over.
+    /// The batch was appended or rejected. An append may be acknowledged only after the wait for `acks` completes.
     Done(PartOutcome),
 }
 
-/// A part that its owner has yet to take.
+/// A batch that its owning shard has not processed yet.
 #[derive(Debug)]
 pub(super) struct OpenPart {
     pub(super) owner: ShardId,
     pub(super) tp: TopicPartition,
-    /// Of a transactional batch: the coordinator has said that the partition belongs to its transaction.
+    /// Set for a transactional batch once the coordinator has confirmed that the partition is in the transaction.
     pub(super) transaction: Option<InTransaction>,
-    /// The batch; or its refusal, to which the owner adds the log start.
+    /// The validated batch, or its rejection, to which the owning shard adds the log start offset.
     pub(super) batch: Result<Checked, Box<ProduceRefusal>>,
 }
 
-/// The transaction of a batch.
+/// The coordinator's verification of a transactional batch.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct InTransaction {
-    /// Its number.
+    /// The number that identifies the transaction, used to reject late batches.
     pub(crate) token: u64,
-    /// When its coordinator was asked, in Unix ms: it had not ended then.
+    /// When verification was requested, in Unix ms. The transaction was still open then.
     pub(crate) asked_ms: i64,
-    /// Its client's epoch rises with each end, so that its sequences begin at 0.
+    /// Whether the producer's epoch is bumped with every transaction (KIP-890), so that its sequences start at 0.
     pub(crate) begins_at_zero: bool,
 }
 
@@ -48,7 +48,7 @@ impl Part {
 }
 
 impl OpenPart {
-    /// Producer id and epoch, if the batch is transactional.
+    /// Returns the producer ID and epoch if the batch is transactional.
     pub(super) fn transactional_producer(&self) -> Option<(i64, i16)> {
         let header = &self.batch.as_ref().ok()?.header;
         let is_one = header.attributes.is_transactional();

@@ -1,4 +1,4 @@
-//! The connection's side of a produce: check, hand over to the owners, gather.
+//! The connection shard's side of a produce: validates batches, sends them to their owners and collects the results.
 
 use super::append::{Share, append_now, has_room};
 use super::check::{Checked, Refused, check, refusal_before_acks};
@@ -21,21 +21,21 @@ use tailwater_record::{Limits, Workspace};
 use tailwater_shards::{PendingReply, ShardId, now, offload, spawn, wall_clock_ms, yield_now};
 use tailwater_storage::TopicPartition;
 
-/// One Produce request, from its batches to their outcomes. It stays where its caller keeps it, who
-/// [adds](Self::add) the batches, [submits](Self::submit) them without waiting for anything between,
-/// [polls](Self::poll) to the end (also with acks=0), and reads the [outcomes](Self::outcomes).
+/// One Produce request in progress. The caller keeps it in place, [adds](Self::add) the batches,
+/// [submits](Self::submit) them without awaiting in between, [polls](Self::poll) it to completion (also with acks=0),
+/// and reads the [results](Self::outcomes).
 ///
-/// With one partition that this shard owns it allocates nothing.
+/// A request for one partition on this shard does not allocate.
 pub struct Produce {
     terms: ProduceTerms,
     reach: Reach,
-    /// When it came, in Unix ms.
+    /// When the request arrived, in Unix ms.
     now_ms: i64,
-    /// All parts, in the request's order.
+    /// All partitions, in request order.
     all: Share,
-    /// The wait of the parts that were appended where they stand.
+    /// The wait for `acks` of the batches that were appended directly on this shard.
     until: Until,
-    /// The shares of the other parts.
+    /// The appends that are pending on other shards or queued for WAL space.
     away: Parts<(ShardId, ShareBack)>,
     budget: CheckBudget,
     /// Batches that did not fit in the first slice of validation. They follow `all.parts` in the request.
@@ -49,16 +49,16 @@ struct UncheckedBatch {
     records: Bytes,
 }
 
-/// A share on its way back.
+/// An append whose result has not arrived yet.
 enum ShareBack {
-    /// From another shard.
+    /// Sent to another shard.
     Sent(PendingReply<ShardReply>),
-    /// From this shard's line for room in the log.
+    /// Queued on this shard for WAL space.
     Queued(LocalBoxFuture<'static, Option<Box<Share>>>),
 }
 
 impl ShareBack {
-    /// `None`: its owner has stopped.
+    /// Polls for the result; `None` means that the owning shard has stopped.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Box<Share>>> {
         match self {
             Self::Sent(reply) => reply.poll_unpin(cx).map(|reply| match reply {
@@ -73,7 +73,7 @@ impl ShareBack {
 impl Produce {
     #[inline]
     pub(crate) fn new(broker: &Rc<Inner>, reach: Reach, terms: ProduceTerms) -> Self {
-        // With acks that do not exist, no part gets as far as to wait.
+        // With an invalid `acks`, every partition is rejected before any wait, so the fallback is unused.
         let acks = acks_of(terms.acks).unwrap_or(Acks::None);
         Self {
             now_ms: wall_clock_ms(),
@@ -87,7 +87,7 @@ impl Produce {
         }
     }
 
-    /// Checks what the request has for one partition: exactly one batch, or it is refused.
+    /// Adds and validates one partition's records, which must be exactly one batch.
     #[inline]
     pub fn add(&mut self, topic: TopicTarget, partition: i32, records: Bytes) {
         let batch = UncheckedBatch {
@@ -100,7 +100,8 @@ impl Produce {
         }
     }
 
-    /// [`Self::submit`], if that has nothing to wait for or to send. `false`: nothing was done.
+    /// Fast path of [`Self::submit`] for requests that need no wait and no other shard. Returns false if it did
+    /// nothing.
     pub fn try_submit(&mut self) -> bool {
         let broker = &self.until.broker;
         let is_plain =
@@ -112,8 +113,8 @@ impl Produce {
         at_once
     }
 
-    /// The ordered stage: when it is over, later produces come after this one in every partition. It may wait for
-    /// a transaction's coordinator and for room in the mesh. One message goes to each other owner.
+    /// Submits the batches. Once this completes, later produces are ordered after this one in every partition. May wait
+    /// for the transaction coordinator and for mesh capacity. Sends one message to each other owning shard.
     pub async fn submit(&mut self) {
         let broker = Rc::clone(&self.until.broker);
         if !self.deferred.is_empty() {
@@ -147,10 +148,10 @@ impl Produce {
         }
     }
 
-    /// Ready when what `acks` promises holds: with acks=0, once each owner has taken or refused its batches.
+    /// Completes when `acks` is satisfied; with acks=0, when every owning shard has appended or rejected its batches.
     #[inline]
     pub fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        // First, while no other owner's outcome is among the parts: a failure of this wait is not theirs.
+        // Wait for local appends before merging remote results, so that a local failure does not overwrite them.
         ready!(self.all.poll_acknowledged(&mut self.until, cx));
         while let Some((owner, back)) = self.away.last_mut() {
             self.all.merge(*owner, ready!(back.poll(cx)));
@@ -159,25 +160,25 @@ impl Produce {
         Poll::Ready(())
     }
 
-    /// One for each part, in the order in which they were added.
+    /// Returns one result per partition, in the order in which they were added.
     ///
     /// # Panics
-    /// Before [`Self::poll`] was ready.
+    /// If [`Self::poll`] has not completed.
     pub fn outcomes(&self) -> impl Iterator<Item = &PartOutcome> {
-        assert!(self.until.positions.is_empty(), "the wait is over");
+        assert!(self.until.positions.is_empty(), "produce results read before completion");
         self.all.parts.iter().map(|part| match part {
             Part::Done(outcome) => outcome,
-            Part::Open(_) | Part::Away(_) => unreachable!("every owner has answered"),
+            Part::Open(_) | Part::Away(_) => unreachable!("produce results read before every shard replied"),
         })
     }
 
-    /// Polls to the end, and gives the outcomes.
+    /// Polls to completion and returns the results.
     pub async fn answered(mut self) -> Vec<PartOutcome> {
         poll_fn(|cx| self.poll(cx)).await;
         self.outcomes().cloned().collect()
     }
 
-    /// Those of the owner that was done last.
+    /// Returns the stage timings of the shard that finished last.
     pub fn times(&self) -> ProduceTimes {
         self.all.times
     }
@@ -187,8 +188,8 @@ impl Produce {
         append_now(&mut self.all, &mut self.until, now_ms);
     }
 
-    /// Puts this shard's parts in line for room in the log. A task keeps their place: the caller may not poll
-    /// for long, and all others would wait behind it.
+    /// Queues this shard's batches for WAL space. A separate task holds the queue position, because the caller may not
+    /// poll for a long time and would block all appends behind it.
     fn queue_here(&mut self, broker: &Rc<Inner>) {
         let share = self.all.split_off(broker.shard);
         let mut queued = Box::pin(share.append(Rc::clone(broker)));

@@ -1,5 +1,5 @@
-//! Transactional batches of a produce: their partitions join the transaction before anything is appended. That
-//! is part of the ordered stage, as what the producer sends next comes after it.
+//! Adds or verifies the partitions of transactional batches before anything is appended (KIP-890). This happens during
+//! submission, so that the producer's next request is ordered after it.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -13,14 +13,14 @@ use crate::broker::Inner;
 use crate::transaction::{ProducerTransaction, join, not_joined};
 use crate::{BrokerError, Parts};
 
-/// Has all of them join. Those that cannot get their outcome, and go no further.
+/// Adds or verifies the partitions of all transactional batches, and fails the batches for which that is rejected.
 pub(super) async fn join_first(
     broker: &Rc<Inner>,
     transaction: Option<&ProducerTransaction>,
     all: &mut Share,
 ) {
     let Some(transaction) = transaction else {
-        // As Kafka does, of the whole request.
+        // As in Kafka, this fails the whole request.
         return all.refuse(|_| Some(BrokerError::NoTransactionalId));
     };
     let producer_of = OpenPart::transactional_producer;

@@ -1,4 +1,4 @@
-//! Producers as batches tell them that were judged before: by an earlier start, or by the source of a shadow.
+//! Rebuilds producer state from batches that were already validated, by an earlier run or by a shadow topic's source.
 
 use tailwater_record::EndMarker;
 use tailwater_storage::{AbortedTransaction, BatchSummary};
@@ -7,9 +7,9 @@ use super::{Appended, ProducerStates, TransactionEnd};
 use crate::BrokerError;
 
 impl ProducerStates {
-    /// The state that a snapshot and the batches after it give, and the transactions that were aborted in
-    /// these. What the log, which ends at `end`, has lost to damage counts no more: sent again, it is no
-    /// duplicate.
+    /// Rebuilds the state from a snapshot and the batches after it. Also returns the transactions aborted in those
+    /// batches. Batches at or above the log end offset `end` were lost to corruption and are dropped from the state, so
+    /// that a retry is not treated as a duplicate.
     pub(crate) fn recover(
         snapshot: Option<&[u8]>,
         batches: &[BatchSummary],
@@ -17,11 +17,11 @@ impl ProducerStates {
         now_ms: i64,
     ) -> Result<(Self, Vec<AbortedTransaction>), BrokerError> {
         let mut states = match snapshot {
-            // A partition that never had a producer may have an empty one.
+            // A partition that never had a producer may have an empty snapshot.
             Some(bytes) if !bytes.is_empty() => Self::decode(bytes)?,
             _ => Self::default(),
         };
-        // When they were appended is not known any more; now keeps them long enough.
+        // The append times are unknown; using the current time errs towards keeping producers longer.
         let aborted = batches
             .iter()
             .filter_map(|batch| states.replay(batch, now_ms))
@@ -30,7 +30,7 @@ impl ProducerStates {
         Ok((states, aborted))
     }
 
-    /// Takes note of a batch that was copied, within the bounds. Gives the transaction that it aborts.
+    /// Records a mirrored batch, enforcing the producer limit. Returns the transaction that it aborts, if any.
     pub(crate) fn copy(
         &mut self,
         batch: &BatchSummary,
@@ -64,8 +64,8 @@ impl ProducerStates {
         None
     }
 
-    /// Forgets what lies at `end` or above. Where a transaction ended there, only who replays the log from an
-    /// earlier offset knows that it is open again: see [`Self::take_idle`].
+    /// Drops all state at or above offset `end`. A transaction whose marker is dropped is not reopened; that takes a
+    /// replay from an earlier offset (see [`Self::take_idle`]).
     pub(crate) fn cut_back(&mut self, end: i64) {
         self.producers.retain(|_, producer| {
             let had_batches = !producer.batches.is_empty();
@@ -76,8 +76,8 @@ impl ProducerStates {
         self.transactions.cut_back(end);
     }
 
-    /// Completes a state that was replayed from the middle of a log up to a cut at `end`, by the producers of
-    /// before the cut that have written nothing in that part or above it.
+    /// Completes a state that was replayed from the middle of the log up to the truncation offset `end`. Adds the
+    /// producers from `before` (the state before truncation) that wrote nothing in the replayed range or above it.
     pub(crate) fn take_idle(&mut self, before: Self, end: i64, now_ms: i64) {
         for (id, producer) in before.producers {
             let last = producer
@@ -95,7 +95,7 @@ impl ProducerStates {
         }
     }
 
-    /// What would abort each open transaction, and fence its producer.
+    /// Returns an abort marker for each open transaction, with a bumped epoch that fences its producer.
     pub(crate) fn aborts(&self) -> Vec<TransactionEnd> {
         let abort = |id: &i64| {
             let producer = &self.producers[id];
@@ -113,9 +113,9 @@ impl ProducerStates {
         self.transactions.open.values().map(abort).collect()
     }
 
-    /// Forgets the producers of this id and above. No transaction may be open.
+    /// Drops all producers whose ID is at least `first`. No transaction may be open.
     pub(crate) fn forget_ids_from(&mut self, first: i64) {
-        assert!(self.transactions.open.is_empty(), "they were aborted");
+        assert!(self.transactions.open.is_empty(), "open transactions must be aborted first");
         self.producers.retain(|id, _| *id < first);
     }
 }

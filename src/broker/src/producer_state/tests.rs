@@ -18,7 +18,7 @@ fn header(id: i64, epoch: i16, base_sequence: i32, records: i32) -> BatchHeader 
     header
 }
 
-/// A partition's producers with its log end.
+/// A partition's producer state with its log end offset.
 #[derive(Default)]
 struct Log {
     states: ProducerStates,
@@ -70,10 +70,10 @@ fn an_unknown_producer_begins_with_the_batch_that_was_refused() {
             ..
         })
     ));
-    assert_eq!(log.produce(2, 0, 7, 2), Ok(Verdict::New), "another one");
+    assert_eq!(log.produce(2, 0, 7, 2), Ok(Verdict::New), "other producers are unaffected");
     assert_eq!(log.produce(1, 0, 4, 3), Ok(Verdict::New));
     assert_eq!(log.produce(1, 0, 7, 2), Ok(Verdict::New));
-    // Whoever gives the batch up begins a new epoch, or a new id.
+    // A producer that abandons the batch moves to a new epoch or ID.
     log.states.refused(&header(3, 0, 4, 3));
     assert_eq!(log.produce(3, 1, 0, 1), Ok(Verdict::New));
     assert_eq!(log.produce(3, 1, 1, 1), Ok(Verdict::New));
@@ -86,7 +86,7 @@ fn refused_beginnings_are_bounded() {
         log.states.refused(&header(id, 0, 0, 1));
         log.states.check_invariants(0);
     }
-    assert_eq!(log.produce(0, 0, 1, 1), Ok(Verdict::New), "forgotten");
+    assert_eq!(log.produce(0, 0, 1, 1), Ok(Verdict::New), "the oldest entry was dropped");
     assert!(log.produce(999, 0, 1, 1).is_err());
 }
 
@@ -144,7 +144,7 @@ fn a_higher_epoch_begins_at_zero_and_fences_the_lower_one() {
     assert_eq!(log.produce(1, 4, 0, 4), Ok(Verdict::New));
     let error = log.produce(1, 3, 4, 1).unwrap_err();
     assert_eq!(error.code(), crate::error_code::INVALID_PRODUCER_EPOCH);
-    // The same sequences under the new epoch are the new epoch's.
+    // The same sequences with the new epoch match the new epoch's batch.
     assert_eq!(
         log.produce(1, 4, 0, 4),
         Ok(Verdict::Duplicate {
@@ -160,7 +160,7 @@ fn sequences_wrap_after_the_largest() {
     log.produce(1, 0, i32::MAX, 1).unwrap();
     assert_eq!(log.produce(1, 0, 0, 2), Ok(Verdict::New));
     let mut log = Log::default();
-    // One batch across the wrap: its last sequence is 1.
+    // This batch spans the wraparound; its last sequence is 1.
     log.produce(2, 0, i32::MAX - 1, 4).unwrap();
     assert_eq!(log.produce(2, 0, 2, 1), Ok(Verdict::New));
     assert_eq!(
@@ -192,7 +192,7 @@ fn at_the_bound_the_longest_idle_producers_are_forgotten() {
             .append(&header(id, 0, 0, 1), log.end, log.now_ms, DAY_MS);
         log.end += 1;
     }
-    // The first one is used again, so the second is now the longest idle one.
+    // Producer 0 appends again, so producer 1 is now the longest idle.
     log.produce(0, 0, 1, 1).unwrap();
     assert_eq!(log.states.len(), PRODUCERS_MAX);
     log.produce(bound, 0, 0, 1).unwrap();
@@ -273,7 +273,7 @@ fn a_batch_that_the_log_has_lost_is_no_duplicate() {
     assert_eq!(log.produce(2, 0, 0, 1), Ok(Verdict::New));
 }
 
-/// Clients before `transaction.version` 2 have the same epoch in the next transaction: the number tells.
+/// Before `transaction.version` 2 the epoch stays the same between transactions, so the transaction number decides.
 #[test]
 fn a_batch_whose_transaction_has_ended_meanwhile_is_refused() {
     let mut log = Log::default();
@@ -302,7 +302,7 @@ fn a_batch_whose_transaction_has_ended_meanwhile_is_refused() {
     assert!(matches!(joins(5), Err(BrokerError::InvalidTxnState(_))));
     assert_eq!(joins(6), Ok(()));
     planted::set(Some(Planted::LateRecordTaken));
-    assert_eq!(joins(5), Ok(()), "the check can fail");
+    assert_eq!(joins(5), Ok(()), "the mutant accepts the late batch");
     planted::set(None);
 }
 
@@ -327,7 +327,7 @@ fn a_late_batch_is_refused_also_when_its_producer_was_forgotten_meanwhile() {
         100,
     );
     let late = header(1, 0, 0, 1);
-    assert_eq!(log.check(&late), Ok(Verdict::New), "it has expired");
+    assert_eq!(log.check(&late), Ok(Verdict::New), "the producer has expired");
     let joins = |asked_ms| {
         let place = InTransaction {
             token: 5,

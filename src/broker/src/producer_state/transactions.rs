@@ -1,12 +1,12 @@
-//! The transactions of a partition: which are open, where committed records end, and who may end them.
+//! A partition's transaction state: open transactions, the last stable offset, and validation of markers.
 //!
-//! Below the last stable offset no transaction is open, and no end of one is still to become visible: what a
-//! reader of committed records sees never changes.
+//! Below the last stable offset, no transaction is open and every marker is visible, so what a `read_committed`
+//! consumer sees never changes.
 //!
-//! A late batch is one whose transaction has ended. Clients of `transaction.version` 2 have another epoch by
-//! then; of others the batch has the same, so the coordinator numbers transactions ([`TransactionEnd::token`]): what it
-//! let join a transaction carries its number, and is refused once that transaction, or a later one, has ended
-//! here.
+//! A late batch is one whose transaction has already ended. With `transaction.version` 2 its epoch is stale by then.
+//! With older clients the epoch is unchanged, so the coordinator numbers transactions ([`TransactionEnd::token`]). A
+//! verified batch carries that number and is rejected once that transaction, or a later one, has ended in the
+//! partition.
 
 use std::collections::BTreeMap;
 
@@ -19,22 +19,22 @@ use super::{Producer, ProducerStates};
 use crate::BrokerError;
 use crate::produce::InTransaction;
 
-/// From this version of transactions on the epoch rises with each end (KIP-890).
+/// The transaction version from which every commit or abort bumps the producer epoch (KIP-890).
 const EPOCH_RISES_FROM: i8 = 2;
 
-/// See the module.
+/// The transactions of a partition that hold back its last stable offset.
 #[derive(Debug, Default)]
 pub(super) struct Transactions {
-    /// Producers by the first offsets of their open transactions.
+    /// Maps the first offset of each open transaction to its producer ID.
     pub(super) open: BTreeMap<i64, i64>,
-    /// First offsets of ended transactions whose marker may not be visible yet, with that marker's offset.
+    /// Maps the first offset of each ended transaction whose marker may not be visible yet to the marker's offset.
     ending: BTreeMap<i64, i64>,
-    /// When the last one of those wrote, in Unix ms, that were forgotten after a transaction of theirs had ended.
+    /// The latest write time (Unix ms) of any producer that was evicted after one of its transactions had ended.
     forgotten_ms: Option<i64>,
 }
 
 impl Transactions {
-    /// The producer is not remembered any longer.
+    /// Records that `producer` was evicted.
     pub(super) fn forget(&mut self, producer: &Producer) {
         if producer.last_end.token > 0 {
             self.forgotten_ms = self.forgotten_ms.max(Some(producer.last_used_ms));
@@ -47,13 +47,13 @@ impl Transactions {
     }
 }
 
-/// How a producer's last transaction here ended.
+/// A producer's most recent transaction marker in this partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LastEnd {
-    /// Where; -1: none did.
+    /// The marker's offset, or -1 if there is none.
     pub(super) offset: i64,
     pub(super) coordinator_epoch: i32,
-    /// See [`TransactionEnd::token`]; not kept over a start, as no batch is on its way then.
+    /// See [`TransactionEnd::token`]. Not persisted, because no batch is in flight across a restart.
     token: u64,
 }
 
@@ -67,35 +67,35 @@ impl Default for LastEnd {
     }
 }
 
-/// The end of a producer's transaction.
+/// A commit or abort marker for a producer's transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TransactionEnd {
     pub(crate) producer_id: i64,
     pub(crate) epoch: i16,
     pub(crate) marker: EndMarker,
-    /// The number that the coordinator gave the transaction; 0 if it says none.
+    /// The coordinator's number for the transaction, or 0 if it gave none.
     pub(crate) token: u64,
 }
 
-/// A producer, for who administers the cluster.
+/// A producer's state, as DescribeProducers reports it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ActiveProducer {
-    /// Its id.
+    /// The producer ID.
     pub producer_id: i64,
-    /// Its epoch.
+    /// The producer epoch.
     pub epoch: i16,
-    /// The sequence of its last record; -1 if none is known.
+    /// The sequence of the producer's last record, or -1 if unknown.
     pub last_sequence: i32,
-    /// When it wrote last, Unix ms.
+    /// The time of the producer's last write, in Unix ms.
     pub last_used_ms: i64,
-    /// The epoch of the coordinator that ended its last transaction; -1 if none did.
+    /// The coordinator epoch of the producer's last transaction marker, or -1 if there is none.
     pub coordinator_epoch: i32,
-    /// The first offset of its open transaction; -1 if there is none.
+    /// The first offset of the producer's open transaction, or -1 if there is none.
     pub open_from: i64,
 }
 
 impl ProducerStates {
-    /// A batch of that producer's transaction was appended there.
+    /// Records a transactional batch at `offset`, opening a transaction if the producer has none.
     pub(super) fn open(&mut self, producer_id: i64, offset: i64) {
         if let Some(producer) = self.producers.get_mut(&producer_id)
             && producer.open_from.is_none()
@@ -105,7 +105,8 @@ impl ProducerStates {
         }
     }
 
-    /// Refuses a new batch whose transaction has ended here meanwhile, or before which one of its own is missing.
+    /// Rejects a new batch whose transaction has already ended here, or whose predecessor in the transaction is
+    /// missing.
     pub(crate) fn check_transaction(
         &self,
         header: &BatchHeader,
@@ -115,7 +116,7 @@ impl ProducerStates {
     ) -> Result<(), BrokerError> {
         let Some(producer) = self.producers.get(&header.producer_id) else {
             if self.transactions.forgotten_ms >= Some(place.asked_ms) {
-                // Its transaction may have ended here since. Sent again, the batch is verified anew.
+                // The transaction may have ended here and its producer been evicted since. The retry is verified again.
                 return Err(BrokerError::NotVerified(
                     TransactionError::ConcurrentTransactions,
                 ));
@@ -141,19 +142,19 @@ impl ProducerStates {
         Ok(())
     }
 
-    /// Whether a transaction may still have more here: it has not ended, and its producer is the latest.
+    /// Returns whether the transaction may still append here: it has not ended, and its producer is not fenced.
     pub(crate) fn may_extend(&self, producer_id: i64, epoch: i16, token: u64) -> bool {
         let producer = self.producers.get(&producer_id);
         producer.is_none_or(|known| epoch >= known.epoch && token > known.last_end.token)
     }
 
-    /// Judges the end of a transaction, by the rules of Kafka 4.3's `ProducerAppendInfo`: an older epoch, of the
-    /// producer or of the coordinator, is a zombie's. `version` is that of the client's transactions.
+    /// Validates a marker by the rules of Kafka 4.3's `ProducerAppendInfo`: a stale producer or coordinator epoch is
+    /// fenced. `version` is the client's transaction version.
     pub(crate) fn check_end(&self, end: &TransactionEnd, version: i8) -> Result<(), BrokerError> {
         let Some(producer) = self.producers.get(&end.producer_id) else {
             return Ok(());
         };
-        // Its coordinator was loaded anew and has ended this one already: what is open now came later.
+        // A reloaded coordinator may resend an old marker, which must not end a transaction that started later.
         let is_past = end.token != 0 && end.token < producer.last_end.token;
         let is_again =
             end.epoch == producer.epoch && (producer.open_from.is_none() || end.epoch == i16::MAX);
@@ -170,7 +171,7 @@ impl ProducerStates {
                 current: producer.epoch,
             });
         }
-        // The coordinator of this broker has a number for each transaction: nobody else can have ended it.
+        // Markers from this broker's coordinator carry a transaction number and need no coordinator epoch check.
         if end.token == 0 && end.marker.coordinator_epoch < producer.last_end.coordinator_epoch {
             return Err(BrokerError::TransactionCoordinatorFenced {
                 got: end.marker.coordinator_epoch,
@@ -180,7 +181,7 @@ impl ProducerStates {
         Ok(())
     }
 
-    /// Takes note of a marker that was appended at that offset. Gives the transaction if it was aborted.
+    /// Records a marker appended at `offset`. Returns the transaction if it was aborted.
     pub(crate) fn end(
         &mut self,
         end: TransactionEnd,
@@ -209,12 +210,12 @@ impl ProducerStates {
         })
     }
 
-    /// The first offset of the oldest open transaction.
+    /// Returns the first offset of the oldest open transaction.
     pub(crate) fn first_open(&self) -> Option<i64> {
         self.transactions.open.keys().next().copied()
     }
 
-    /// Where committed records end, when all below `high_watermark` is visible.
+    /// Returns the last stable offset for the given high watermark.
     pub(crate) fn stable_end(&mut self, high_watermark: i64) -> i64 {
         let transactions = &mut self.transactions;
         if !transactions.ending.is_empty() {
@@ -231,7 +232,7 @@ impl ProducerStates {
         first.map_or(high_watermark, |first| high_watermark.min(*first))
     }
 
-    /// The producers that are remembered, by their ids.
+    /// Returns the tracked producers, sorted by ID.
     pub(crate) fn active(&self) -> Vec<ActiveProducer> {
         let told = |(id, producer): (&i64, &Producer)| ActiveProducer {
             producer_id: *id,

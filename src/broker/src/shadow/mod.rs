@@ -1,5 +1,5 @@
-//! What the broker offers to whoever copies topics of another cluster into it, and the promotion that ends the
-//! copying. It must not know how a source is asked. (docs/decisions/shadow.md)
+//! The broker's interface for mirroring topics from another cluster (shadow topics), and for the promotion that ends
+//! mirroring. It must not depend on how the source is fetched. See docs/decisions/shadow.md.
 
 mod promotion;
 mod replica;
@@ -17,26 +17,29 @@ use crate::config::{SET, alter_topic};
 use crate::metadata::{Change, Controller, SourceTopic, fresh_topic_id};
 
 impl Broker {
-    /// Makes the shadow of a topic, or gives it the source's partitions and configurations; durably, on all shards.
+    /// Creates a shadow topic, or updates its partitions and configuration to match the source. Returns once the change
+    /// is durable and applied on all shards.
     ///
     /// # Errors
-    /// `TopicAlreadyExists` if the name is not that of this topic's shadow; too many partitions.
+    /// `TopicAlreadyExists` if the name belongs to a topic that does not mirror this source; `PolicyViolation` above
+    /// the partition limits.
     pub async fn follow(&self, topic: SourceTopic) -> Result<(), BrokerError> {
         ask(&self.inner, |it| it.follow(topic, fresh_topic_id)).await
     }
 
-    /// Deletes a topic, unless its promotion has begun.
+    /// Deletes a shadow topic, unless its promotion has started.
     ///
     /// # Errors
-    /// The broker stops.
+    /// Fails if the broker is shutting down.
     pub async fn delete_shadow(&self, id: Uuid) -> Result<(), BrokerError> {
         ask(&self.inner, move |it| Ok(it.delete_shadow(id))).await
     }
 
-    /// Tells clients of shadows these leader epochs from now on. Batches of an epoch are taken only after this.
+    /// Raises the leader epochs that shadow partitions report to clients. Batches of a new epoch are accepted only
+    /// afterwards.
     ///
     /// # Errors
-    /// The broker stops.
+    /// Fails if the broker is shutting down.
     pub async fn raise_epochs(
         &self,
         epochs: Vec<(TopicPartition, i32)>,
@@ -70,7 +73,7 @@ impl Broker {
     }
 }
 
-/// Has the controller make the changes that `decide` comes to.
+/// Runs `decide` on the controller and applies the records that it returns.
 async fn ask(
     broker: &Inner,
     decide: impl FnOnce(&Controller) -> Result<Vec<Change>, BrokerError> + Send + 'static,

@@ -1,5 +1,5 @@
-//! A shadow becomes an ordinary topic, in three durable steps: the copying ends; each partition begins its own
-//! epoch and aborts what is open; producers are let in. A promotion that was broken off is finished by another.
+//! Promotes a shadow topic to an ordinary topic in three durable steps: stop mirroring; start a new leader epoch and
+//! abort open transactions in each partition; accept producers. Repeating an interrupted promotion completes it.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -18,14 +18,14 @@ use crate::messages::{ShardReply, ShardRequest};
 use crate::metadata::{Handover, MetadataImage, PRODUCER_IDS_OF_GENERATION, SOURCE_CONFIG, Topic};
 use crate::partition::Partition;
 
-/// How long a shard waits for truncations and for room in its WAL; then the promotion has timed out.
+/// The timeout for a shard's wait for truncations and WAL space during a promotion.
 const WAIT_MAX: Duration = Duration::from_secs(20);
 const WAIT_STEP: Duration = Duration::from_millis(10);
 
-/// What DescribeConfigs tells of a shadow beside its configurations.
+/// Returns the `shadow.source` entry that DescribeConfigs adds for a shadow topic.
 pub(crate) fn source_entry(topic: &Topic, listing: Listing<'_>) -> Option<ConfigEntry> {
     let origin = topic.shadow().filter(|_| listing.wants(SOURCE_CONFIG))?;
-    let documentation = "The cluster whose topic this one copies. To delete it promotes the topic.";
+    let documentation = "The cluster that this shadow topic mirrors. Deleting this key promotes the topic.";
     Some(ConfigEntry {
         name: SOURCE_CONFIG.to_owned(),
         value: Some(origin.source.to_string()),
@@ -38,7 +38,7 @@ pub(crate) fn source_entry(topic: &Topic, listing: Listing<'_>) -> Option<Config
     })
 }
 
-/// The shadow that this change promotes: it deletes the source, and does nothing else.
+/// Returns the ID of the shadow topic that `change` promotes, which it does if it only deletes `shadow.source`.
 pub(crate) fn to_promote(image: &MetadataImage, change: &ConfigChange) -> Option<Uuid> {
     let topic = image.topic(&change.resource.name)?;
     let Alteration::Operations(operations) = &change.alteration else {
@@ -49,7 +49,7 @@ pub(crate) fn to_promote(image: &MetadataImage, change: &ConfigChange) -> Option
         .then_some(topic.id)
 }
 
-/// See the module.
+/// Runs all three promotion steps for topic `id`.
 pub(crate) async fn promote(broker: &Rc<Inner>, id: Uuid) -> Result<(), BrokerError> {
     ask(broker, move |it| Ok(it.begin_promotion(id))).await?;
     let turn = broker.disk_asks.acquire(1).await;
@@ -71,7 +71,7 @@ pub(crate) async fn promote(broker: &Rc<Inner>, id: Uuid) -> Result<(), BrokerEr
     .await
 }
 
-/// The second step, for the partitions of this shard.
+/// Runs the second promotion step for this shard's partitions.
 pub(crate) async fn hand_over(
     broker: &Inner,
     id: Uuid,
@@ -96,7 +96,7 @@ pub(crate) async fn hand_over(
         while partition.is_truncating() {
             wait().await?;
         }
-        // Another promotion may have ended meanwhile: what is open now is a client's.
+        // A concurrent promotion may have finished, in which case open transactions belong to clients and must stay.
         let Some(source_epoch) = partition
             .topic()
             .shadow()
@@ -107,19 +107,19 @@ pub(crate) async fn hand_over(
         let epoch = broker.leader_epoch(&topic, tp.partition);
         handovers.push((tp.partition, lead(&partition, source_epoch, epoch)?));
     }
-    // Only a checkpoint says which producers are forgotten.
+    // Only a checkpoint persists the removal of producer IDs.
     while !broker.storage.checkpoint_now().await? {
         wait().await?;
     }
     Ok(handovers)
 }
 
-/// Makes a partition its own leader in `epoch`, which has copied up to `source_epoch`.
+/// Makes a partition that mirrored up to `source_epoch` its own leader in `epoch`.
 fn lead(partition: &Partition, source_epoch: i32, epoch: i32) -> Result<Handover, BrokerError> {
     let log = partition.log();
     let end = log.appended_end().0;
     if log.health().is_err() {
-        // It serves nobody either way, and is not to keep producers from the others.
+        // An offline partition serves no requests anyway, and must not block the promotion of the others.
         return Ok(Handover {
             offset: end,
             aborted: 0,
@@ -130,18 +130,19 @@ fn lead(partition: &Partition, source_epoch: i32, epoch: i32) -> Result<Handover
     let offset = log
         .epoch_end(source_epoch, end)
         .map_or(end, |(_, offset)| offset);
-    // Their coordinator is the source's, and never writes here.
+    // Abort open transactions: their coordinator is in the source cluster and will never write markers here.
     let aborts = partition.producers().aborts();
     for abort in &aborts {
         partition.end_transaction(abort, 0, wall_clock_ms())?;
     }
-    // A source of our own kind gives the ids that this broker gives: a new producer's batch would pass for a repeat.
+    // A Tailwater source allocates the same producer IDs as this broker, so a new producer's batch could be mistaken
+    // for a duplicate.
     partition
         .producers()
         .forget_ids_from(PRODUCER_IDS_OF_GENERATION);
     Ok(Handover {
         offset,
-        // Only markers lie beyond, also those of an attempt that was cut short.
+        // Only abort markers follow `offset`, including those of an interrupted earlier attempt.
         aborted: i32::try_from(log.appended_end().0 - offset).unwrap_or(i32::MAX),
     })
 }

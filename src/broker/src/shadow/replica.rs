@@ -1,4 +1,4 @@
-//! A partition of a shadow, in the hands of whoever fills it.
+//! The handle through which a shadow fetcher writes to a partition.
 
 use std::rc::Rc;
 
@@ -10,15 +10,15 @@ use crate::partition::{Back, Partition};
 use crate::until::Until;
 use crate::{Broker, BrokerError};
 
-/// A partition that copies, on the shard that owns it. One task at a time may change it. Every change is refused
-/// once its topic is deleted or its promotion has begun.
+/// A partition that mirrors another cluster, on its owning shard. Only one task at a time may modify it. All changes
+/// fail once its topic is deleted or its promotion has started.
 pub struct Replica {
     broker: Broker,
     partition: Rc<Partition>,
 }
 
 impl Broker {
-    /// The partition, if this shard owns it and its topic follows a source.
+    /// Returns the partition if this shard owns it and its topic is mirroring a source.
     pub fn replica(&self, tp: TopicPartition) -> Option<Replica> {
         let partition = self.inner.partitions.borrow().find(tp).ok()?;
         Some(Replica {
@@ -30,74 +30,75 @@ impl Broker {
 }
 
 impl Replica {
-    /// Which one it is.
+    /// Returns the topic ID and partition index.
     pub fn topic_partition(&self) -> TopicPartition {
         self.partition.tp()
     }
 
-    /// Whether its topic still follows.
+    /// Returns whether the topic is still mirroring its source.
     pub fn follows(&self) -> bool {
         self.partition.topic().followed().is_some()
     }
 
-    /// Whether its topic is compacted.
+    /// Returns whether the topic is compacted.
     pub fn is_compacted(&self) -> bool {
         self.partition.topic().config.compact
     }
 
-    /// For how long compaction leaves a tombstone or the end of a transaction, in ms.
+    /// Returns how long compaction retains tombstones and transaction markers, in ms.
     pub fn delete_retention_ms(&self) -> i64 {
         self.partition.topic().config.delete_retention_ms
     }
 
-    /// When its last batch was appended, or earlier, in Unix ms.
+    /// Returns a lower bound on the time of the last append, in Unix ms.
     pub fn appended_ms(&self) -> Option<i64> {
         self.partition.log().appended_ms()
     }
 
-    /// Its first offset.
+    /// Returns the log start offset.
     pub fn log_start(&self) -> i64 {
         self.partition.log_start()
     }
 
-    /// The offset after its last batch.
+    /// Returns the log end offset.
     pub fn end(&self) -> i64 {
         self.partition.ends().appended.0
     }
 
-    /// Whether it has no records.
+    /// Returns whether the partition has no records.
     pub fn is_empty(&self) -> bool {
         self.log_start() == self.end()
     }
 
-    /// Below this offset all is durable, and readers get it.
+    /// Returns the high watermark, below which records are durable and visible.
     pub fn high_watermark(&self) -> i64 {
         self.partition.high_watermark().0
     }
 
-    /// Below this offset no transaction is open.
+    /// Returns the last stable offset.
     pub fn last_stable_offset(&self) -> i64 {
         self.partition.last_stable_offset().0
     }
 
-    /// The epoch that clients are told.
+    /// Returns the leader epoch that is reported to clients.
     pub fn leader_epoch(&self) -> i32 {
         self.partition.log().leader_epoch()
     }
 
-    /// The epoch of its last batch; -1 if it has had none.
+    /// Returns the leader epoch of the last batch, or -1 if there has been none.
     pub fn last_epoch(&self) -> i32 {
         self.partition.log().last_epoch().unwrap_or(-1)
     }
 
-    /// How to get back to a source whose `epoch` ends at `end` (KIP-279), and which may compact or not.
+    /// Returns the truncation needed to match a source whose `epoch` ends at offset `end` (KIP-279).
     pub fn way_back(&self, epoch: i32, end: i64, source_compacts: bool) -> Back {
         let log = self.partition.log();
         let (own_epoch, own_end) = log
             .epoch_end(epoch, self.end())
             .unwrap_or((epoch, self.end()));
         let offset = own_end.min(end);
-        // Records that go may have been the reason for compaction, here or there, to remove some that stay.
+        // Compaction, here or in the source, may have removed older records because of the records being truncated, so
+        // the whole log must be fetched again.
         if offset < log.cleaned_end() || (offset < self.end() && source_compacts) {
             Back::RestartAt(offset.min(self.log_start()))
         } else if own_epoch < epoch {
@@ -107,10 +108,10 @@ impl Replica {
         }
     }
 
-    /// Appends a batch as it is, when the log has room and those have had their turn who waited for it.
+    /// Appends a batch unchanged, after queueing for WAL space behind earlier appends.
     ///
     /// # Errors
-    /// A full disk, a batch that is too large or does not follow, an epoch that was not raised.
+    /// Fails if the disk is full, the batch is too large or out of order, or its epoch has not been raised yet.
     pub async fn append(&self, batch: Bytes, header: &BatchHeader) -> Result<(), BrokerError> {
         let broker = &self.broker.inner;
         let _turn = broker.append_gate.acquire(1).await;
@@ -119,18 +120,18 @@ impl Replica {
         self.partition.append_copy(batch, header, expiration_ms)
     }
 
-    /// Waits until all that was appended survives a power cut.
+    /// Waits until all appended batches are durable.
     ///
     /// # Errors
-    /// The broker stops.
+    /// Fails if the broker is shutting down.
     pub async fn durable(&self) -> Result<(), BrokerError> {
         Until::durable(&self.broker.inner, self.partition.position(self.end())).await
     }
 
-    /// Moves the log start up to `offset`, or to the end.
+    /// Advances the log start offset to `offset`, but not beyond the log end offset.
     ///
     /// # Errors
-    /// The log is out of service.
+    /// Fails if the partition is offline.
     pub fn advance_log_start(&self, offset: i64) -> Result<(), BrokerError> {
         self.partition.check_following()?;
         self.partition
@@ -139,14 +140,14 @@ impl Replica {
         Ok(())
     }
 
-    /// Gives up records durably, on the word of the leader of `epoch`. Readers are told to ask again meanwhile.
-    /// Await it to its end.
+    /// Durably truncates the log, as directed by the source's leader in `epoch`. Reads get a retriable error meanwhile.
+    /// Not cancellation safe.
     ///
     /// # Errors
-    /// A full disk or damage, which leave the records as they were.
+    /// Fails if the disk is full or the log is corrupt, leaving the records unchanged.
     pub async fn go_back(&self, back: Back, epoch: i32) -> Result<(), BrokerError> {
         self.durable().await?;
-        // Readers check their place once for each epoch: not before the last step.
+        // Consumers validate their position once per epoch, so raise the epoch only with the last truncation step.
         let is_due = epoch > self.leader_epoch() && !matches!(back, Back::StepTo(_));
         let raised = is_due.then_some((self.topic_partition(), epoch));
         let announce = self.broker.raise_epochs(Vec::from_iter(raised));

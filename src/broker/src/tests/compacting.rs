@@ -13,7 +13,7 @@ use tailwater_group::{CommitOffsets, OffsetToCommit, Reply, Request, TopicRef};
 use tailwater_record::{BatchBuilder, NewRecord};
 use tailwater_shards::sleep;
 
-/// A batch of one record; seventeen fill the smallest segment.
+/// Builds a batch of one record; seventeen of them fill a minimum-size segment.
 fn keyed(key: &str, value: u32) -> Bytes {
     keyed_at(1000, key, value)
 }
@@ -45,7 +45,7 @@ pub(super) fn set(machine: &mut Machine, configs: &[(&str, &str)]) {
     outcome[0].1.as_ref().unwrap();
 }
 
-/// The offsets and values that are left.
+/// Returns the values that remain in `t-0`.
 fn left(machine: &mut Machine) -> Vec<u32> {
     let mut found = Vec::new();
     let mut from = 0;
@@ -53,7 +53,7 @@ fn left(machine: &mut Machine) -> Vec<u32> {
     while from < end {
         let outcome = machine.fetch(0, fetch_request(&[("t", 0, from)]));
         let bytes = outcome.partitions[0].records.concat();
-        assert!(!bytes.is_empty(), "there is something at or after {from}");
+        assert!(!bytes.is_empty(), "no records at or after offset {from}");
         for batch in tailwater_record::batches(&bytes) {
             from = batch.unwrap().header.next_offset();
         }
@@ -104,7 +104,7 @@ fn a_topic_is_compacted_from_the_moment_it_is_told_to_be() {
     set(&mut machine, &[("cleanup.policy", "compact")]);
     machine.sim.run_for(Duration::from_secs(60));
     let kept = left(&mut machine);
-    // The newest of three keys in two segments; and what is appended to stays as it is.
+    // The newest record of each of the three keys in two closed segments remains, and the active segment is untouched.
     assert_eq!(kept, (31..44).collect::<Vec<_>>());
     assert_eq!(machine.list_offset("t", 0, -2).unwrap().offset, 0);
     assert_eq!(machine.list_offset("t", 0, -1).unwrap().offset, 44);
@@ -130,10 +130,10 @@ fn a_record_without_a_time_is_not_compacted_before_its_lag_is_over() {
     assert_eq!(left(&mut machine), (31..44).collect::<Vec<_>>());
 }
 
-/// Partitions that a group commits at once: a few such commits fill the smallest segment.
+/// The partitions per offset commit; a few such commits fill a minimum-size segment.
 pub(super) const COMMITTED_AT_ONCE: i32 = 40;
 
-/// The same offset for all of them, with as much metadata as Kafka allows by default.
+/// Builds a commit of `offset` for all partitions, with nearly the default maximum of metadata.
 pub(super) fn commit_all(offset: i64) -> Request {
     let offsets = (0..COMMITTED_AT_ONCE).map(|partition| OffsetToCommit {
         topic: TopicRef::Name("u".into()),
@@ -154,7 +154,7 @@ pub(super) fn commit_all(offset: i64) -> Request {
     })
 }
 
-/// Every record of the offsets topic's only partition.
+/// Counts the records in the offsets topic's only partition.
 fn kept_of_groups(machine: &mut Machine) -> usize {
     let mut kept = 0;
     let mut from = 0;
@@ -170,10 +170,10 @@ fn kept_of_groups(machine: &mut Machine) -> usize {
     kept
 }
 
-/// Commits one offset after the other, and remembers what was sent and what was acknowledged.
+/// Starts committing increasing offsets, recording the last one sent and the last one acknowledged.
 fn begin_commits(machine: &mut Machine, sent: &Rc<Cell<i64>>, acked: &Rc<Cell<i64>>) {
     let (sent, acked) = (sent.clone(), acked.clone());
-    // It may end with its process.
+    // The task may be killed with the process.
     let _commits = machine.begin(0, move |broker| async move {
         for _ in 0..30 {
             sent.set(sent.get() + 1);
@@ -200,7 +200,7 @@ fn the_offsets_of_groups_outlive_compaction_and_whatever_ends_it() {
         let (sent, acked) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(0)));
         for round in 0..3 {
             begin_commits(&mut machine, &sent, &acked);
-            // In the midst of the second look at the logs, or of what follows it.
+            // Restart during the second cleaner check, or during the compaction that follows it.
             let after = 30_000 + (seed * 3 + round) * 13 % 80;
             machine.sim.run_for(Duration::from_millis(after));
             match (seed + round) % 3 {
@@ -233,7 +233,7 @@ fn the_offsets_of_groups_outlive_compaction_and_whatever_ends_it() {
         let kept = kept_of_groups(&mut machine);
         assert!(
             kept < all / 2,
-            "{kept} of {all} records are left: it was compacted"
+            "not compacted: {kept} of {all} records remain"
         );
     }
 }

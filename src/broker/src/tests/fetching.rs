@@ -30,12 +30,12 @@ fn a_parked_fetch_wakes_for_a_record_of_any_owner() {
         let outcome = machine.finish(call);
         assert!(
             machine.sim.now() - before < SECOND,
-            "it did not wait for its end"
+            "the fetch must wake before its deadline"
         );
         assert_eq!(
             outcome.partitions.len(),
             4,
-            "a full answer has every partition"
+            "a full response includes every partition"
         );
         let with_records: Vec<i32> = outcome
             .partitions
@@ -55,7 +55,7 @@ fn parked_fetches_cost_nothing_while_nothing_comes() {
         .map(|count| machine.begin_fetch(count % 2, parked(&[("t", 0, 0), ("t", 1, 0)], 1)))
         .collect();
     machine.sim.run_for(SECOND);
-    // Storage has its own timers: they are counted without fetches first.
+    // Storage has its own timers, so compare against a run without fetches.
     let steps = |machine: &mut Machine| {
         let before = machine.sim.trace_steps();
         machine.sim.run_for(10 * SECOND);
@@ -71,8 +71,7 @@ fn parked_fetches_cost_nothing_while_nothing_comes() {
     }
     machine.sim.run_for(SECOND);
     let without_fetches = steps(&mut machine);
-    // A fetch that looked just once in these ten seconds would add a hundred; storage's own timers
-    // differ by a few.
+    // One wakeup per fetch in these ten seconds would add 100 steps; storage timers vary by only a few.
     assert!(
         with_fetches <= without_fetches + 50,
         "{with_fetches} steps against {without_fetches}"
@@ -121,7 +120,7 @@ fn a_fetch_ends_with_what_there_is_when_its_wait_is_over() {
 fn a_deletion_ends_a_parked_fetch() {
     let mut machine = Machine::new(5, 2);
     machine.create("t", 2, &[]);
-    // One for each owner: a fetch of both is answered as soon as the first owner knows.
+    // Use one fetch per shard, because a fetch of both partitions completes as soon as either shard sees the deletion.
     let calls = [0, 1].map(|index| machine.begin_fetch(0, parked(&[("t", index, 0)], 1)));
     machine.sim.run_for(SECOND);
     machine.delete("t").unwrap();
@@ -263,7 +262,7 @@ fn who_reads_little_or_nothing_does_not_wait_in_the_line_for_reply_memory() {
     }
     let large = "x".repeat(FETCH_BYTES_FREE);
     machine.produce(0, "t", 0, -1, batch(&[&large])).unwrap();
-    // Others hold all of it, and stand still.
+    // Simulate stalled clients that hold all response memory.
     let held = machine.on(0, |broker| async move {
         let memory = broker.inner.fetches.memory();
         memory.reserve(memory.reply_bytes_max(), false).await
@@ -279,14 +278,14 @@ fn who_reads_little_or_nothing_does_not_wait_in_the_line_for_reply_memory() {
             .all(|p| p.bytes() < FETCH_BYTES_FREE)
     );
 
-    // One that parks is woken and answered too.
+    // A waiting fetch is also woken and completed.
     let waits = machine.begin_fetch(0, parked(&[("t", 1, 1)], 1));
     machine.sim.run_for(SECOND);
     assert!(!waits.is_done());
     machine.produce(1, "t", 1, -1, batch(&["y"])).unwrap();
     assert!(machine.finish(waits).partitions[0].bytes() > 0);
 
-    // A batch that is not as small is waited for.
+    // A larger batch must wait for memory.
     let waits = machine.begin_fetch(0, parked(&[("t", 0, 1)], 1));
     machine.sim.run_for(SECOND);
     assert!(!waits.is_done());
@@ -299,7 +298,7 @@ fn who_would_have_to_read_the_disk_waits_in_the_line_for_reply_memory_however_li
     let mut machine = Machine::new(9, 2);
     machine.create("t", 2, &[]);
     machine.produce(0, "t", 0, -1, batch(&["x"])).unwrap();
-    // More than the tail cache's share of the 8 MiB that a shard has.
+    // Write more than the tail cache's part of the shard's 8 MiB.
     let large = "x".repeat(400_000);
     for _ in 0..18 {
         machine.produce(0, "t", 0, -1, batch(&[&large])).unwrap();
@@ -311,14 +310,14 @@ fn who_would_have_to_read_the_disk_waits_in_the_line_for_reply_memory_however_li
     });
     let waits = machine.begin_fetch(0, parked(&[("t", 0, 0)], 1));
     machine.sim.run_for(SECOND);
-    assert!(!waits.is_done(), "a crowd would read the disk unbounded");
-    // What memory has comes without, before what it does not have; but not when that has its turn.
+    assert!(!waits.is_done(), "a disk read must wait for response memory");
+    // Cached data is served without a reservation, unless an uncached partition comes first in the order.
     let outcome = machine.fetch(0, fetch_request(&[("t", 1, 0), ("t", 0, 0)]));
     let read: Vec<_> = outcome.partitions.iter().map(|p| p.bytes() > 0).collect();
     assert_eq!(read, [true, false]);
     let starves = machine.begin_fetch(0, fetch_request(&[("t", 0, 0), ("t", 1, 0)]));
     machine.sim.run_for(SECOND);
-    assert!(!starves.is_done(), "what lies on the disk has its turn");
+    assert!(!starves.is_done(), "the uncached partition must not be starved");
     drop(held);
     for waited in [waits, starves] {
         let outcome = machine.finish(waited);
@@ -395,7 +394,7 @@ fn deleted_records_are_gone_for_readers_and_the_lowest_offset_is_durable() {
         assert_eq!(
             delete(&mut machine, partition, 2),
             Ok(3),
-            "it never goes back"
+            "the log start offset never decreases"
         );
         assert_eq!(
             delete(&mut machine, partition, 5).unwrap_err().code(),
@@ -438,7 +437,7 @@ fn a_log_start_that_moved_already_is_told_only_once_it_is_durable() {
     machine.sim.faults().slow(syncs, 100, SECOND / 2);
     let first = delete(&mut machine, 3);
     machine.sim.run_for(SECOND / 100);
-    // Nothing is left to move for this one; but a power cut now would bring its records back.
+    // This request has nothing left to delete, but a power loss now would restore its records.
     let second = delete(&mut machine, 2);
     machine.sim.run_for(SECOND / 10);
     assert_eq!((first.is_done(), second.is_done()), (false, false));

@@ -1,4 +1,4 @@
-//! What one step of a coordinator writes, where it is more than the log takes as one batch.
+//! Coordinator steps whose records exceed the maximum batch size.
 
 use super::groups::{ask, fetch};
 use super::harness::Machine;
@@ -9,7 +9,7 @@ use tailwater_shards::timeout;
 
 const PARTITIONS: i32 = 48;
 
-/// Each record of the group has its name.
+/// Returns a long group ID, which every record of the group repeats.
 fn group() -> Arc<str> {
     "g".repeat(30_000).into()
 }
@@ -34,7 +34,7 @@ fn commit(partitions: std::ops::Range<i32>) -> Request {
     })
 }
 
-/// A group whose offsets, taken away all at once, are more than a batch.
+/// Creates a group whose offset tombstones together exceed one batch.
 fn with_large_group() -> Machine {
     let mut machine = Machine::bounded(3, 1);
     let ensured = machine.on(0, |broker| async move {
@@ -51,7 +51,7 @@ fn with_large_group() -> Machine {
     machine
 }
 
-/// How many offsets the group has, on a coordinator that has to answer.
+/// Returns the group's offset count. Panics if the coordinator does not respond.
 fn offsets(machine: &mut Machine) -> usize {
     machine.on(0, |broker| async move {
         let asked = timeout(Duration::from_secs(600), async {

@@ -1,4 +1,4 @@
-//! The memory of groups: one budget for all coordinators of a shard.
+//! Tests of the memory budget that a shard's coordinators share.
 
 use super::groups::{ask, commit, committed, with_coordinators};
 use super::harness::Machine;
@@ -10,7 +10,7 @@ use tailwater_shards::{Counter, counters, sleep, yield_now};
 
 const BUDGET: u64 = 100_000;
 
-/// Commits for one group; whether there was room for it.
+/// Commits an offset for `group`. Returns false if it was rejected at the memory limit.
 async fn try_commit(broker: &Broker, group: &str, offset: i64) -> bool {
     match ask(broker, group, commit(group, -1, "", offset)).await {
         Ok(Reply::Committed(results)) => match &results[..] {
@@ -38,7 +38,7 @@ fn the_coordinators_of_a_shard_share_one_budget_and_a_start_reads_what_is_there(
         }
         taken
     });
-    // Eight coordinators, and any of them refuses.
+    // The limit applies to all eight coordinators together.
     assert!((20..60).contains(&taken), "{taken}");
     let refused = move |broker: Broker| async move {
         broker.bound_coordinators(BUDGET);
@@ -46,14 +46,14 @@ fn the_coordinators_of_a_shard_share_one_budget_and_a_start_reads_what_is_there(
             assert!(!try_commit(&broker, &group(number), 1).await);
         }
         for number in 0..taken {
-            assert!(try_commit(&broker, &group(number), 2).await, "it goes on");
+            assert!(try_commit(&broker, &group(number), 2).await, "existing groups can still commit");
         }
         assert_eq!(counters().total(Counter::RefusedCoordinatorMemory), 17);
     };
     machine.on(0, refused);
     machine.restart_after_kill(1);
     machine.on(0, move |broker| async move {
-        // Less than what the log has: all of it is read.
+        // Loading restores all state, even above the limit.
         broker.bound_coordinators(BUDGET / 10);
         for number in 0..taken {
             assert_eq!(committed(&broker, &group(number)).await, 2);
@@ -94,7 +94,7 @@ fn a_walk_over_many_offsets_lets_the_shard_look_around_after_each_step() {
         broker.ensure_group_coordinators().await.unwrap();
         for number in 0..GROUPS {
             let Request::Commit(mut all) = commit(&group(number), -1, "", 1) else {
-                panic!("a commit");
+                panic!("expected a commit request");
             };
             let one = all.offsets.pop().unwrap();
             all.offsets = (0..PARTITIONS)
@@ -111,7 +111,7 @@ fn a_walk_over_many_offsets_lets_the_shard_look_around_after_each_step() {
         let key = TopicKey::Name("wide".into());
         let deleted = broker.delete_topics(vec![key], Duration::from_secs(1));
         deleted.await.remove(0).result.unwrap();
-        // One pass of the shard after another.
+        // Sample the memory usage once per event loop iteration.
         let mut seen = vec![full];
         for _ in 0..10_000 {
             let bytes = broker.coordinator_bytes();
@@ -122,6 +122,6 @@ fn a_walk_over_many_offsets_lets_the_shard_look_around_after_each_step() {
         }
         seen
     });
-    assert!(seen.len() > GROUPS - 3, "steps seen from beside: {seen:?}");
+    assert!(seen.len() > GROUPS - 3, "too few intermediate steps observed: {seen:?}");
     assert!(seen[seen.len() - 1] < seen[0] / 10, "{seen:?}");
 }

@@ -1,4 +1,4 @@
-//! Snapshots of groups: a load reads one and what follows it, and never believes one that is wrong.
+//! Tests of group coordinator snapshots: a load reads the snapshot and the log after it, and ignores an invalid one.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
@@ -15,10 +15,10 @@ use tailwater_shards::planted::{self, Planted};
 use tailwater_shards::sim::{CutKind, CutMoment, IoKind, Matching};
 use tailwater_shards::sleep;
 
-/// Groups of a history.
+/// The number of groups in a [`History`].
 const GROUPS: usize = 5;
 
-/// A machine with one coordinator, whose snapshots are due after so many bytes.
+/// Starts a broker with one group coordinator, which takes a snapshot after at least `bytes_min` bytes.
 fn with_snapshots(seed: u64, shards: u16, bytes_min: u64) -> Machine {
     let mut machine = Machine::with_settings(seed, shards, settings(bytes_min));
     machine.create("t", 1, &[]);
@@ -30,7 +30,7 @@ fn with_snapshots(seed: u64, shards: u16, bytes_min: u64) -> Machine {
     machine
 }
 
-/// One coordinator, whose log is compacted as soon as can be.
+/// Returns settings for one group coordinator whose log is compacted as early as possible.
 fn settings(bytes_min: u64) -> BrokerSettings {
     let pairs = [
         ("offsets.topic.num.partitions", "1"),
@@ -48,7 +48,7 @@ fn group(index: usize) -> String {
     format!("group-{index}")
 }
 
-/// What the load of the one coordinator has read: bytes of its snapshot, and of the log.
+/// Waits for the coordinator to load, and returns the snapshot bytes and log bytes that it read.
 fn loaded(machine: &mut Machine, shards: u16) -> (u64, u64) {
     let found: Vec<_> = (0..shards)
         .map(|shard| {
@@ -64,7 +64,7 @@ fn loaded(machine: &mut Machine, shards: u16) -> (u64, u64) {
     found.into_iter().flatten().next().unwrap()
 }
 
-/// A commit so large that every few of them make a snapshot due.
+/// Builds a commit that is large enough to trigger a snapshot every few commits.
 fn large_commit(group: &str, offset: i64) -> Request {
     let mut request = commit(group, -1, "", offset);
     if let Request::Commit(commit) = &mut request {
@@ -73,7 +73,7 @@ fn large_commit(group: &str, offset: i64) -> Request {
     request
 }
 
-/// Where the snapshot of the one coordinator is.
+/// Returns the path of the coordinator's snapshot file.
 fn path(machine: &mut Machine) -> PathBuf {
     let topic = machine.on(0, |broker| async move {
         broker.image().topic(OFFSETS_TOPIC).unwrap().id
@@ -116,7 +116,7 @@ fn a_load_after_a_hundred_thousand_commits_reads_little() {
     });
 }
 
-/// Commits to groups by turns until the machine ends; what was acknowledged last of each, and sent.
+/// A workload that commits to groups round-robin and tracks each group's last sent and last acknowledged offset.
 struct History {
     machine: Machine,
     acknowledged: Vec<i64>,
@@ -127,7 +127,7 @@ struct History {
 impl History {
     fn new(seed: u64, shards: u16) -> Self {
         let mut machine = with_snapshots(seed, shards, 600);
-        // Until the log has the files that it wants, which are no part of the history.
+        // Let WAL preallocation finish, so that its I/O is not among the crash points.
         machine.sim.run_for(Duration::from_millis(100));
         Self {
             machine,
@@ -137,7 +137,7 @@ impl History {
         }
     }
 
-    /// Commits so many times, or until the process has ended.
+    /// Commits `count` times, or until the process dies.
     fn commit(&mut self, count: usize) {
         for _ in 0..count {
             self.turn = (self.turn + 1) % GROUPS;
@@ -161,7 +161,7 @@ impl History {
         }
     }
 
-    /// What was acknowledged is there, and nothing that was never sent.
+    /// Checks that no acknowledged commit is lost and that no unsent offset appears.
     fn check(&mut self) {
         for index in 0..GROUPS {
             let name = group(index);
@@ -175,22 +175,22 @@ impl History {
                 "{}: {found} is committed, {least} was acknowledged, {most} sent",
                 group(index)
             );
-            // What is shown is durable.
+            // An offset that was returned must be durable from now on.
             self.acknowledged[index] = found;
             self.sent[index] = found;
         }
     }
 }
 
-/// Four for each of the operations from the twentieth commit until a snapshot has been made and used.
+/// Four crash variants for each disk operation from the twentieth commit until a snapshot has been written and used.
 const HISTORIES: u64 = 320;
 
-/// A history that is cut at some operation of the disk, and what it has read from a snapshot.
+/// Runs a workload that crashes at a disk operation chosen by `seed`. Returns the snapshot bytes read by recovery.
 fn cut(seed: u64) -> u64 {
     let shards = 1 + (seed % 3) as u16;
     let mut history = History::new(seed, shards);
     history.commit(20);
-    // A commit takes longer than all that a snapshot does, or some commits come while one is made.
+    // Either a commit outlasts a whole snapshot, or several commits happen during one.
     let slow = [Some(("/wal/", 20)), Some(("/snapshot", 2)), None];
     if let Some((path, ms)) = slow[seed as usize % 3] {
         let matching = Matching::kind(IoKind::Write).on(path);
@@ -242,7 +242,7 @@ fn a_snapshot_that_is_damaged_or_of_another_log_is_left_aside() {
     machine.restart_after_kill(1);
     assert!(loaded(&mut machine, 1).0 > 0);
     let size = machine.sim.read_file(&path).unwrap().len() as u64;
-    // A bit of its header, of a piece's header, and of a piece.
+    // Flip a bit in the file header, in a chunk header, and in chunk data.
     for at in [9, 40, 4096 + 3, 4096 + 12, 4096 + 100] {
         assert!(at < size);
         let faults = machine.sim.faults();

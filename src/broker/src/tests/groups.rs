@@ -1,4 +1,4 @@
-//! Groups: their coordinators find them again after every kind of end, and are asked over shards.
+//! Tests of group coordinators: recovery after every kind of restart, and cross-shard requests.
 
 use super::harness::{DISK_RESERVE_BYTES, Machine, batch};
 use crate::metadata::OFFSETS_TOPIC;
@@ -67,7 +67,7 @@ pub(super) fn fetch(group: &str) -> Request {
     })
 }
 
-/// Asks one coordinator, and again while it loads.
+/// Sends a request to the group's coordinator, retrying while it loads.
 pub(super) async fn ask(
     broker: &Broker,
     group: &str,
@@ -91,7 +91,7 @@ pub(super) async fn joined(broker: &Broker, group: &str) -> Joined {
     joined
 }
 
-/// The group's one committed offset; -1 for none.
+/// Returns the group's only committed offset, or -1 for none.
 pub(super) async fn committed(broker: &Broker, group: &str) -> i64 {
     let answer = ask(broker, group, fetch(group)).await;
     let Ok(Reply::Fetched(Ok(fetched))) = answer else {
@@ -101,7 +101,7 @@ pub(super) async fn committed(broker: &Broker, group: &str) -> i64 {
     offsets.next().map_or(-1, |offset| offset.offset)
 }
 
-/// A group of one member that has joined, synced and committed.
+/// Creates a stable group of one member that has joined, synced and committed `offset`.
 pub(super) async fn settled(broker: &Broker, group: &str, offset: i64) -> Joined {
     let joined = joined(broker, group).await;
     let sync = Request::Sync(SyncGroup {
@@ -135,7 +135,7 @@ pub(super) fn with_coordinators(seed: u64, shards: u16, settings: &[(&str, &str)
     machine
 }
 
-/// Groups whose coordinators are on that shard.
+/// Returns `count` group IDs whose coordinators are on `shard`.
 fn groups_of(machine: &mut Machine, shard: u16, count: usize) -> Vec<String> {
     machine.on(0, move |broker| async move {
         let image = broker.image();
@@ -170,7 +170,7 @@ fn groups_and_offsets_outlive_every_kind_of_end_and_another_number_of_shards() {
                     instance: None,
                 });
                 let answer = ask(&broker, "g", heartbeat).await;
-                assert_eq!(answer, Ok(Reply::Heartbeat(Ok(()))), "it is still a member");
+                assert_eq!(answer, Ok(Reply::Heartbeat(Ok(()))), "the member survives the restart");
                 let commit = commit("g", member.generation, &member.member, offset);
                 let answer = ask(&broker, "g", commit).await;
                 assert_eq!(answer, Ok(Reply::Committed(vec![Ok(())])));
@@ -201,7 +201,7 @@ fn joins_that_wait_for_another_shard_hold_no_credit_of_the_mesh() {
         assert_eq!(committed(&broker, &group).await, -1);
         began.elapsed()
     });
-    assert!(took < Duration::from_secs(1), "others go on: {took:?}");
+    assert!(took < Duration::from_secs(1), "other requests were blocked for {took:?}");
     assert!(joins.iter().all(|join| !join.is_done()));
     for join in joins {
         assert_eq!(machine.finish(join).generation, 1);
@@ -217,12 +217,12 @@ fn who_goes_away_is_forgotten_on_both_sides() {
         machine.on(0, move |broker| async move {
             let wait = broker.ask_group_and_wait(&group, join(&group, ""), || {});
             let gone = timeout(Duration::from_millis(50), wait).await;
-            assert!(gone.is_err(), "it waits for others");
+            assert!(gone.is_err(), "the join waits for the rebalance delay");
             sleep(Duration::from_millis(50)).await;
             assert_eq!(broker.inner.groups.waits(), 0);
             let filters = ListGroups::default();
             let listed = broker.list_groups(filters).await.unwrap();
-            assert_eq!(listed.len(), 1, "its member stays until its session ends");
+            assert_eq!(listed.len(), 1, "the member stays until its session times out");
         });
         let waits = machine.on(1, |broker| async move { broker.inner.groups.waits() });
         assert_eq!(waits, 0);
@@ -240,7 +240,7 @@ fn a_commit_that_cannot_be_written_is_neither_acknowledged_nor_shown() {
     let faults = machine.sim.faults();
     faults.disk_bytes(used + DISK_RESERVE_BYTES / 2);
     machine.on(0, |broker| async move {
-        // The broker notices by and by that the disk is full.
+        // The broker detects the full disk only after a delay.
         let mut offset = 6;
         let refused = loop {
             match ask(&broker, "g", commit("g", -1, "", offset)).await {
@@ -252,7 +252,7 @@ fn a_commit_that_cannot_be_written_is_neither_acknowledged_nor_shown() {
             offset += 1;
         };
         assert_eq!(refused, GroupError::CoordinatorNotAvailable);
-        // Read anew, it shows what was acknowledged last.
+        // The coordinator returns the last acknowledged offset.
         assert_eq!(committed(&broker, "g").await, offset - 1);
     });
 }
@@ -263,7 +263,7 @@ fn a_coordinator_whose_log_lost_all_to_damage_says_nothing_of_its_groups() {
     machine.on(0, |broker| async move {
         let answer = ask(&broker, "g", commit("g", -1, "", 5)).await;
         assert_eq!(answer, Ok(Reply::Committed(vec![Ok(())])));
-        // At rest what is durable is told beside the WAL, too.
+        // Once the WAL is idle, its durable end is also recorded in the end marker file.
         sleep(Duration::from_millis(200)).await;
     });
     machine.sim.power_cut();
@@ -274,13 +274,13 @@ fn a_coordinator_whose_log_lost_all_to_damage_says_nothing_of_its_groups() {
     machine.start(1);
     machine.on(0, |broker| async move {
         for _ in 0..10 {
-            // Not that nothing was committed.
+            // The coordinator must fail rather than report that no offset was committed.
             let answer = ask(&broker, "g", fetch("g")).await;
             assert_eq!(answer, Err(GroupError::NotCoordinator));
             sleep(Duration::from_millis(300)).await;
         }
         assert!(counters().total(Counter::FailedCoordinatorLoads) > 0);
-        // The others are listed all the same.
+        // Groups of other coordinators are still listed.
         let other = settled(&broker, "other", 1).await;
         assert_eq!(other.generation, 1);
         let listed = broker.list_groups(ListGroups::default()).await.unwrap();
@@ -333,15 +333,15 @@ fn a_list_of_groups_lets_others_go_on_between_its_coordinators() {
         let listing = broker.list_groups(ListGroups::default());
         let listed = match select(pin!(listing), pin!(others)).await {
             Either::Left((listed, _)) => listed.unwrap(),
-            Either::Right(((), _)) => unreachable!("others never end"),
+            Either::Right(((), _)) => unreachable!("the background task never finishes"),
         };
         assert_eq!(listed.len(), 1);
         turns.get()
     });
-    assert!(turns >= 7, "between eight coordinators: {turns}");
+    assert!(turns >= 7, "only {turns} yields between eight coordinators");
 }
 
-/// The topic's own configurations.
+/// Returns the offsets topic's configuration overrides.
 fn offsets_topic_configs(broker: &Broker) -> Vec<(String, String)> {
     let image = broker.image();
     let topic = image.topic(OFFSETS_TOPIC).unwrap();

@@ -1,5 +1,4 @@
-//! Groups on a full disk: what is there is told, what would be written is refused, and no
-//! coordinator is read anew for it.
+//! Tests of groups on a full disk: reads are served, writes are rejected, and no coordinator is reloaded.
 
 use super::groups::{ask, commit, fetch, join, joined, settled, with_coordinators};
 use super::harness::{DISK_RESERVE_BYTES, Machine};
@@ -12,9 +11,9 @@ use tailwater_group::{
 };
 use tailwater_shards::{sleep, timeout};
 
-/// Leaves less than the reserve, and lets the broker notice.
+/// Reduces the free space below the reserve and waits for the broker to detect that.
 fn fill(machine: &mut Machine) {
-    // Until the log has the files that it wants: they would be made of what is left.
+    // Let WAL preallocation finish first, or it would use up the remaining space.
     machine.sim.run_for(Duration::from_millis(100));
     let used = machine.sim.disk_used_bytes();
     let faults = machine.sim.faults();
@@ -101,7 +100,7 @@ fn on_a_full_disk_whoever_would_write_is_refused_and_no_coordinator_is_read_anew
                 topics: vec![("t".into(), vec![0])],
             }),
         ];
-        // Longer than sessions last.
+        // Run for longer than the session timeout.
         for _ in 0..60 {
             for request in writing.clone() {
                 let answer = ask(&broker, "g", request).await;
@@ -109,7 +108,7 @@ fn on_a_full_disk_whoever_would_write_is_refused_and_no_coordinator_is_read_anew
             }
             let answer = ask(&broker, "g", beating.clone()).await;
             assert_eq!(answer, Ok(Reply::Heartbeat(Ok(()))));
-            assert_eq!(beats(&broker, beat(1)).await, Ok(1), "it stays where it is");
+            assert_eq!(beats(&broker, beat(1)).await, Ok(1), "the member epoch is unchanged");
             for epoch in [0, -1] {
                 let refused = beats(&broker, beat(epoch)).await;
                 assert_eq!(refused, Err(GroupError::CoordinatorNotAvailable));
@@ -126,14 +125,14 @@ fn on_a_full_disk_whoever_would_write_is_refused_and_no_coordinator_is_read_anew
             assert_eq!(listed.len(), 3);
             sleep(Duration::from_secs(1)).await;
         }
-        assert_eq!(broker.inner.groups.machines(), machines, "read anew");
+        assert_eq!(broker.inner.groups.machines(), machines, "a coordinator was reloaded");
     });
-    assert!(!waits.is_done(), "nothing can be written for who joins");
+    assert!(!waits.is_done(), "the join cannot complete on a full disk");
     free(&mut machine);
     assert_eq!(machine.finish(waits).generation, 1);
     machine.on(0, move |broker| async move {
         let answer = ask(&broker, "g", heartbeat).await;
-        assert_eq!(answer, Ok(Reply::Heartbeat(Ok(()))), "a member still");
+        assert_eq!(answer, Ok(Reply::Heartbeat(Ok(()))), "the member was not removed");
         assert_eq!(beats(&broker, beat(1)).await, Ok(1));
         let commit = commit("g", member.generation, &member.member, 7);
         let answer = ask(&broker, "g", commit).await;

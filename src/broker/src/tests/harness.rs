@@ -1,4 +1,4 @@
-//! A machine with a broker on it, and short ways to ask it.
+//! Test harness: a broker on a simulated machine, with helpers for common requests.
 
 use crate::broker::Inner;
 use crate::fetch::{FetchOutcome, FetchPartition, FetchRequest};
@@ -28,7 +28,7 @@ pub(super) const DISK_RESERVE_BYTES: u64 = 1 << 20;
 
 type Job = Box<dyn FnOnce(Broker) -> LocalBoxFuture<'static, ()>>;
 
-/// What the shards of a process share with the test.
+/// State shared between the test and the shards of one broker process.
 #[derive(Default)]
 struct Shared {
     ends: RefCell<BTreeMap<u16, BrokerMeshEnds>>,
@@ -37,11 +37,11 @@ struct Shared {
     jobs: RefCell<BTreeMap<u16, VecDeque<Job>>>,
     wakers: RefCell<BTreeMap<u16, Marker>>,
     stopping: RefCell<bool>,
-    /// Shards whose broker has stopped.
+    /// The number of shards whose broker has stopped.
     stopped: RefCell<u16>,
 }
 
-/// A machine with a broker.
+/// A simulated machine that runs a broker.
 pub(super) struct Machine {
     pub(super) sim: Simulation,
     shards: u16,
@@ -51,7 +51,7 @@ pub(super) struct Machine {
     shared: Rc<Shared>,
 }
 
-/// A call under way.
+/// Handle to a call in flight.
 pub(super) struct Call<T>(Rc<RefCell<Option<T>>>);
 
 impl<T> Call<T> {
@@ -73,7 +73,7 @@ impl Machine {
         Self::with_settings(seed, shards, BrokerSettings::from_pairs(&pairs).unwrap())
     }
 
-    /// With settings that allow no batch that the log has no room for, as a server has them.
+    /// Starts a broker with batch size limits clamped to what the WAL can hold, as the server does.
     pub(super) fn bounded(seed: u64, shards: u16) -> Self {
         let settings = BrokerSettings::from_pairs(&BTreeMap::new()).unwrap();
         let bounded = settings.with_batches_up_to(storage_config().batch_bytes_max());
@@ -84,7 +84,7 @@ impl Machine {
         Self::made(seed, shards, settings, Nodes::one(1))
     }
 
-    /// With those brokers for clients.
+    /// Starts a broker that advertises `nodes`.
     pub(super) fn with_nodes(seed: u64, shards: u16, nodes: Nodes) -> Self {
         let settings = BrokerSettings::from_pairs(&BTreeMap::new()).unwrap();
         Self::made(seed, shards, settings, nodes)
@@ -106,7 +106,7 @@ impl Machine {
         machine
     }
 
-    /// Kills the process and starts it anew, perhaps with another number of shards.
+    /// Kills the process and restarts it with `shards` shards.
     pub(super) fn restart_after_kill(&mut self, shards: u16) {
         self.sim.kill(self.process);
         self.start(shards);
@@ -126,12 +126,12 @@ impl Machine {
         assert_eq!(
             format!("{ending:?}"),
             "Returned",
-            "the process stops by itself"
+            "the process must shut down cleanly"
         );
         self.start(shards);
     }
 
-    /// Starts a process after one that has ended.
+    /// Starts a new process after the previous one has ended.
     pub(super) fn start(&mut self, shards: u16) {
         self.shards = shards;
         (self.process, self.shared) = boot(&mut self.sim, shards, &self.settings, &self.nodes);
@@ -147,7 +147,7 @@ impl Machine {
         self.sim.on_step(move |_| watched.check_invariants());
     }
 
-    /// Begins a call on a shard.
+    /// Starts a call on a shard.
     pub(super) fn begin<T, F>(
         &mut self,
         shard: u16,
@@ -176,13 +176,13 @@ impl Machine {
         Call(slot)
     }
 
-    /// Runs until the call is answered.
+    /// Runs the simulation until the call completes.
     pub(super) fn finish<T>(&mut self, call: Call<T>) -> T {
         self.sim.run_until(|| call.is_done());
-        call.0.take().expect("it is done")
+        call.0.take().expect("call has completed")
     }
 
-    /// What the next processes are set to.
+    /// Sets the broker settings for later restarts.
     pub(super) fn set_settings(&mut self, settings: BrokerSettings) {
         self.settings = Arc::new(settings);
     }
@@ -191,7 +191,7 @@ impl Machine {
         self.sim.is_running(self.process)
     }
 
-    /// Runs until the call is answered, or never will be: the process has ended.
+    /// Runs the simulation until the call completes, or returns `None` if the process dies first.
     pub(super) fn finish_while_running<T>(&mut self, call: Call<T>) -> Option<T> {
         while !call.is_done() && self.is_running() {
             self.sim.run_for(Duration::from_micros(100));
@@ -199,7 +199,7 @@ impl Machine {
         call.0.take()
     }
 
-    /// Calls and waits.
+    /// Runs a call on a shard to completion.
     pub(super) fn on<T, F>(&mut self, shard: u16, call: impl FnOnce(Broker) -> F + 'static) -> T
     where
         T: 'static,
@@ -235,7 +235,7 @@ impl Machine {
         .result
     }
 
-    /// Produces one batch and waits for the answer.
+    /// Produces one batch and waits for the result.
     pub(super) fn produce(
         &mut self,
         shard: u16,
@@ -248,7 +248,7 @@ impl Machine {
         self.finish(call).remove(0)
     }
 
-    /// Begins to produce a batch to each of some partitions.
+    /// Starts a produce with one batch per partition.
     pub(super) fn begin_produce(
         &mut self,
         shard: u16,
@@ -298,7 +298,7 @@ impl Machine {
         })
     }
 
-    /// The values of all records from an offset on.
+    /// Returns the values of all records from offset `from`.
     pub(super) fn values(&mut self, topic: &str, partition: i32, from: i64) -> Vec<String> {
         let outcome = self.fetch(0, fetch_request(&[(topic, partition, from)]));
         let fetched = &outcome.partitions[0];
@@ -335,7 +335,7 @@ pub(super) fn produce_request(
     }
 }
 
-/// A fetch without a session that waits for nothing.
+/// Builds a fetch request without a session and with no wait.
 pub(super) fn fetch_request(partitions: &[(&str, i32, i64)]) -> FetchRequest {
     FetchRequest {
         max_wait: Duration::ZERO,
@@ -364,7 +364,7 @@ pub(super) fn fetch_partition(topic: &str, partition: i32, fetch_offset: i64) ->
     }
 }
 
-/// A batch of these values, each with the time 1000.
+/// Builds a batch of these values, each with timestamp 1000.
 pub(super) fn batch(values: &[&str]) -> Bytes {
     builder(values).build()
 }
@@ -373,7 +373,7 @@ pub(super) fn compressed_batch(values: &[&str], codec: Codec) -> Bytes {
     builder(values).compression(Compression::of(codec)).build()
 }
 
-/// A batch of an idempotent producer.
+/// Builds a batch of an idempotent producer.
 pub(super) fn idempotent_batch(id: i64, epoch: i16, base_sequence: i32, values: &[&str]) -> Bytes {
     builder(values).producer(id, epoch, base_sequence).build()
 }
@@ -390,7 +390,7 @@ pub(super) fn builder(values: &[&str]) -> BatchBuilder {
     builder
 }
 
-/// The values of the records in those slices.
+/// Returns the values of the fetched records.
 pub(super) fn values_of(records: &[Bytes]) -> Vec<String> {
     let bytes: Vec<u8> = records
         .iter()
@@ -402,7 +402,7 @@ pub(super) fn values_of(records: &[Bytes]) -> Vec<String> {
         let batch = &bytes[found.range];
         assert!(
             tailwater_record::crc_is_valid(batch),
-            "what is read has its checksum"
+            "fetched batch has an invalid CRC"
         );
         push_values(batch, &mut values);
     }

@@ -1,4 +1,4 @@
-//! A partition takes a transaction's records only when the coordinator cannot forget the partition any more.
+//! A partition accepts transactional records only once its addition to the transaction is durable.
 
 use super::harness::SECOND;
 use super::transactions::{Producer, machine};
@@ -6,7 +6,8 @@ use crate::transaction::State;
 use tailwater_shards::planted::{self, Planted};
 use tailwater_shards::sim::{IoKind, Matching};
 
-/// Whether a transaction is open after a power cut right behind its first acknowledgement, with shard 0 slow to write.
+/// Returns whether the transaction is still open after a power loss right after its first acknowledgement, with slow
+/// writes on shard 0.
 fn is_remembered(seed: u64, id: &str, partition: i32) -> bool {
     let mut machine = machine(seed);
     let mut producer = Producer::new(&mut machine, id);
@@ -19,7 +20,7 @@ fn is_remembered(seed: u64, id: &str, partition: i32) -> bool {
 
 #[test]
 fn a_coordinator_remembers_the_transaction_of_each_acknowledged_record() {
-    // Coordinator and partition lie on either shard.
+    // Cover every placement of coordinator and partition on the two shards.
     let always = || {
         (0..8).all(|seed| {
             ["a", "b"]
@@ -29,6 +30,6 @@ fn a_coordinator_remembers_the_transaction_of_each_acknowledged_record() {
     };
     assert!(always());
     planted::set(Some(Planted::AppendedBeforeJoined));
-    assert!(!always(), "the check can fail");
+    assert!(!always(), "the mutant must be detected");
     planted::set(None);
 }

@@ -110,7 +110,7 @@ fn changes_that_wait_for_the_controller_hold_no_credit_that_a_produce_needs() {
         assert_eq!(produced.unwrap().base_offset, 0);
     }
     let done = changes.iter().filter(|change| change.is_done()).count();
-    assert!(done < 100, "they waited for {done} changes");
+    assert!(done < 100, "produces waited for {done} metadata changes");
     for change in changes {
         machine.finish(change)[0].1.as_ref().unwrap();
     }
@@ -122,7 +122,7 @@ fn a_caller_that_goes_away_stops_no_change_in_its_midst() {
     machine.on(1, |broker| async move {
         let names = vec!["t".into()];
         let creation = broker.auto_create_topics(names);
-        // Given up as soon as it is asked.
+        // Cancel the call right after it is sent.
         assert!(
             tailwater_shards::timeout(std::time::Duration::from_nanos(1), creation)
                 .await
@@ -155,7 +155,7 @@ fn metadata_creates_topics_if_the_broker_is_told_to() {
     assert_eq!(
         create(&mut machine),
         [0, code::INVALID_TOPIC_EXCEPTION, 0],
-        "again is no error"
+        "auto-creating an existing topic succeeds"
     );
     assert_eq!(
         machine.on(0, |broker| async move {
@@ -312,7 +312,7 @@ fn producer_ids_are_given_once_over_all_shards_and_restarts() {
             });
             for outcome in ids {
                 let id = outcome.unwrap();
-                assert!(given.insert(id), "{id} was given twice");
+                assert!(given.insert(id), "{id} was allocated twice");
             }
         }
         match round {

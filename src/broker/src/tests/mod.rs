@@ -1,4 +1,4 @@
-//! Brokers on simulated machines: one property a test, over two shards or more.
+//! Broker tests in the deterministic simulator. Each tests one property, usually across two or more shards.
 
 mod compacting;
 mod deleted_topics;

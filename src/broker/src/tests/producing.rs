@@ -100,7 +100,7 @@ fn a_repeated_batch_gets_the_first_offset_also_while_the_first_is_on_its_way() {
             first
         );
     }
-    // acks=1 does not wait for what makes it visible.
+    // acks=1 does not wait for the high watermark.
     machine.sim.run_for(SECOND);
     assert_eq!(machine.list_offset("t", 0, -1).unwrap().offset, 5);
     assert_eq!(
@@ -140,7 +140,7 @@ fn what_cannot_be_appended_is_refused_with_kafkas_codes() {
                 .producer(1, 0, 0)
                 .transactional(true)
                 .build(),
-            // Its request has no transactional id.
+            // The request has no transactional ID.
             code::TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
         ),
         (
@@ -188,7 +188,7 @@ fn what_has_no_partition_or_asks_for_other_acks_is_refused_in_kafkas_order() {
     assert_eq!(machine.list_offset("t", 0, -1).unwrap().offset, 0);
 }
 
-/// Kafka looks at acks after what it finds in the request and before the batch.
+/// Kafka checks `acks` after the request-level errors and before it validates the batch.
 #[test]
 fn wrong_acks_are_refused_after_the_request_and_before_the_batch() {
     let mut machine = Machine::new(5, 2);
@@ -346,11 +346,11 @@ fn an_answer_after_the_end_of_write_caching_is_durable() {
         broker.alter_configs(vec![change], false).await
     });
     outcome[0].1.as_ref().unwrap();
-    assert!(!produced.is_done(), "its write takes half a second");
+    assert!(!produced.is_done(), "the WAL write takes half a second");
     for part in machine.finish(produced) {
         part.unwrap();
     }
-    // Only what is durable is visible now.
+    // Only durable records are visible now.
     assert_eq!(machine.values("t", 0, 0), ["a"]);
     assert_eq!(machine.values("t", 1, 0), ["b"]);
 }
@@ -442,7 +442,7 @@ fn a_produce_in_line_for_the_log_holds_up_no_other_while_nobody_polls_it() {
     let last = machine.on(0, |broker| async move {
         let topic = broker.image().resolve_name("t");
         let request = || produce_request(topic, -1, vec![(0, batch(&[&"x".repeat(100_000)]))]);
-        // As those of a connection whose client takes no answers.
+        // Leave produces unpolled, like a connection whose client does not read responses.
         let mut unpolled = Vec::new();
         while broker.inner.append_gate.available() > 0 {
             unpolled.push(request().submit(&broker).await);

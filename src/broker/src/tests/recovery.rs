@@ -2,7 +2,7 @@ use super::harness::*;
 use crate::error_code as code;
 use crate::offsets::EpochQuery;
 
-/// What a client did and was told: values acknowledged at acks=all, by partition.
+/// Produces ten records per partition with acks=all and adds their values to `acknowledged`.
 fn produce_some(machine: &mut Machine, round: i32, acknowledged: &mut [Vec<String>]) {
     for count in 0..10 {
         for (partition, values) in (0..).zip(acknowledged.iter_mut()) {
@@ -54,7 +54,7 @@ fn a_producer_that_goes_on_after_a_crash_writes_nothing_twice() {
             1 => machine.restart_after_power_cut(2),
             _ => machine.restart_cleanly(2),
         }
-        // The answers to the last five may have been lost: they are sent again.
+        // The responses to the last five batches may have been lost, so the producer retries them.
         for sequence in 3..8 {
             let produced = machine
                 .produce(1, "t", 0, -1, idempotent_batch(5, 0, sequence, &["x"]))

@@ -1,4 +1,4 @@
-//! Where requests go: to each owner with one message, or nowhere else at all on a shard's own port.
+//! Tests of request routing: one message per owning shard, and no forwarding on a shard's own port.
 
 use super::groups::{ask, commit};
 use super::harness::*;
@@ -28,7 +28,7 @@ fn groups() -> Vec<Arc<str>> {
     names.collect()
 }
 
-/// Messages that each shard has sent, and requests of clients that went over.
+/// Returns the messages sent by each shard and the total of cross-shard client requests.
 fn sent(machine: &mut Machine) -> (Vec<u64>, u64) {
     let mut messages = Vec::new();
     for shard in 0..SHARDS {
@@ -40,7 +40,7 @@ fn sent(machine: &mut Machine) -> (Vec<u64>, u64) {
     (messages, requests)
 }
 
-/// What `call` sends, as [`sent`].
+/// Returns the increase of [`sent`] during `call`.
 fn sent_by(machine: &mut Machine, call: impl FnOnce(&mut Machine)) -> (Vec<u64>, u64) {
     let before = sent(machine);
     call(machine);
@@ -50,7 +50,7 @@ fn sent_by(machine: &mut Machine, call: impl FnOnce(&mut Machine)) -> (Vec<u64>,
     (messages.collect(), after.1 - before.1)
 }
 
-/// A machine with a topic, coordinators that have loaded, and a record in each partition.
+/// Starts a broker with a topic, and with loaded coordinators that hold a committed offset per group.
 fn prepared(seed: u64) -> Machine {
     let mut machine = Machine::with(seed, SHARDS, &[("offsets.topic.num.partitions", "6")]);
     machine.create("t", PARTITIONS, &[]);
@@ -88,7 +88,7 @@ fn queries(broker: &Broker) -> Vec<OffsetQuery> {
 #[test]
 fn a_request_costs_one_message_each_way_for_each_other_shard() {
     let mut machine = prepared(1);
-    // From shard 0: a request to each other shard, a reply from each.
+    // Shard 0 sends one request to each other shard and gets one reply from each.
     let once = (vec![2, 1, 1], 2);
     let cost = sent_by(&mut machine, |machine| {
         let call = machine.begin_produce(0, "t", -1, batches());
@@ -122,7 +122,7 @@ fn a_request_costs_one_message_each_way_for_each_other_shard() {
     assert_eq!(cost, once, "groups");
 }
 
-/// Own partitions of a shard: the index of each.
+/// Returns the indexes of the partitions that `shard` owns.
 fn own(machine: &mut Machine, shard: u16) -> Vec<i32> {
     let own = machine.on(shard, move |broker| async move {
         let image = broker.image();
@@ -131,7 +131,7 @@ fn own(machine: &mut Machine, shard: u16) -> Vec<i32> {
         all.filter(|index| broker.owner(topic, *index).0 == shard)
             .collect::<Vec<_>>()
     });
-    assert_eq!(own.len(), 3, "partitions are dealt round the shards");
+    assert_eq!(own.len(), 3, "partitions are assigned round-robin");
     own
 }
 
@@ -143,7 +143,7 @@ fn errors(outcome: &FetchOutcome) -> Vec<(i32, i16)> {
         .collect()
 }
 
-/// What is answered of each partition on that shard's own port.
+/// Returns the error code expected for each partition on the port of the shard that owns `own`.
 fn expected(own: &[i32]) -> Vec<(i32, i16)> {
     let code = |index| {
         if own.contains(&index) {
@@ -173,7 +173,7 @@ fn records_on_a_shards_own_port_are_that_shards_and_nothing_crosses() {
         });
         assert_eq!(codes.collect::<Vec<_>>(), expected(&own));
 
-        // A fetch without a session, then one with: nobody is watched at other shards.
+        // Fetch without a session, then with one: neither registers watches on other shards.
         let fetch = |machine: &mut Machine, request: FetchRequest| {
             machine.on(shard, |broker| async move {
                 broker.direct().fetch(request).await
@@ -187,7 +187,7 @@ fn records_on_a_shards_own_port_are_that_shards_and_nothing_crosses() {
             assert_eq!(
                 found.leader_epoch.is_some(),
                 !is_own,
-                "who is told where to go"
+                "only redirected partitions have a leader epoch"
             );
         }
         let begun = fetch(
@@ -207,7 +207,7 @@ fn records_on_a_shards_own_port_are_that_shards_and_nothing_crosses() {
         };
         let told: Vec<_> = errors(&fetch(machine, next)).into_iter().collect();
         assert!(foreign.iter().all(|each| told.contains(each)), "{told:?}");
-        // The end of it.
+        // Close the session.
         let last = FetchRequest {
             session_id: begun.session_id,
             session_epoch: -1,
@@ -296,7 +296,7 @@ fn offsets_groups_and_lists_on_a_shards_own_port_are_that_shards() {
         });
     });
     assert_eq!(cost, (vec![0; 3], 0));
-    // Lists of all shards' ports together are what any shard says of all.
+    // The listings of all shards' ports add up to the process-wide listing.
     let mut parts = Vec::new();
     let mut listed = Vec::new();
     for shard in 0..SHARDS {

@@ -6,7 +6,7 @@ use crate::fetch::{FetchOutcome, FetchPartition, FetchRequest, SessionCache};
 use crate::metadata::TopicKey;
 use crate::offsets::Isolation;
 
-/// A consumer with a session.
+/// A consumer with a fetch session.
 struct Consumer {
     shard: u16,
     id: i32,
@@ -14,7 +14,7 @@ struct Consumer {
 }
 
 impl Consumer {
-    /// Asks for a session over those partitions.
+    /// Creates a session for `partitions`.
     fn begin(
         machine: &mut Machine,
         shard: u16,
@@ -76,7 +76,7 @@ fn an_incremental_answer_has_only_what_changed() {
     let outcome = consumer.fetch(&mut machine, &[]);
     assert_eq!(partitions_of(&outcome), [2]);
     assert_eq!(values_of(&outcome.partitions[0].records), ["x"]);
-    // The same again until the client says that it has it.
+    // The records are returned again until the client advances its fetch offset.
     assert_eq!(partitions_of(&consumer.fetch(&mut machine, &[])), [2]);
     assert_eq!(
         partitions_of(&consumer.fetch(&mut machine, &[("t", 2, 1)])),
@@ -96,7 +96,7 @@ fn a_partition_taken_back_right_after_it_was_forgotten_is_watched() {
         let mut forgets = consumer.request(&[]);
         forgets.forgotten = vec![(TopicKey::Name("t".into()), partition)];
         let takes_back = consumer.request(&[*all]);
-        // One after the other, and nothing else in between.
+        // Run both fetches back to back, with no other task in between.
         machine.on(0, |broker| async move {
             broker.fetch(forgets).await;
             broker.fetch(takes_back).await;
@@ -156,7 +156,7 @@ fn partitions_are_added_and_forgotten() {
             .unwrap();
     }
     assert_eq!(partitions_of(&consumer.fetch(&mut machine, &[])), [1, 3]);
-    // Without partitions the session is over.
+    // Removing the last partitions closes the session.
     let request = FetchRequest {
         forgotten: vec![forget(1), forget(3)],
         ..consumer.request(&[])
@@ -179,7 +179,7 @@ fn a_session_is_served_from_every_shard() {
             consumer.shard = shard;
             assert_eq!(consumer.fetch(&mut machine, &[]).session_id, consumer.id);
         }
-        // A full fetch elsewhere ends it.
+        // A full fetch on another shard closes the session.
         let request = FetchRequest {
             session_id: consumer.id,
             session_epoch: -1,
@@ -317,9 +317,9 @@ fn a_session_by_ids_is_told_what_became_of_its_topic_s_name() {
     machine.create("t", 1, &[]);
     let another = code::INCONSISTENT_TOPIC_ID;
     assert_eq!(by_id(&mut machine, session, 2, &[]).1, [another, gone]);
-    // Asked for again, it is still the session's.
+    // A partition that is requested again keeps its session state.
     assert_eq!(by_id(&mut machine, session, 3, &[0]).1, [another, gone]);
-    // Who asks without the session names an id that nobody knows.
+    // Without the session, the topic ID is simply unknown.
     let unknown = code::UNKNOWN_TOPIC_ID;
     assert_eq!(by_id(&mut machine, 0, -1, &[0, 1]).1, [unknown, unknown]);
 }
@@ -395,7 +395,7 @@ fn more_forwarded_fetches_than_the_mesh_shall_hold_begin_anew() {
         code::FETCH_SESSION_ID_NOT_FOUND
     );
     assert!(calls.iter().all(|call| !call.is_done()));
-    // What is not a fetch still finds room.
+    // Other requests still get mesh credits.
     for partition in 0..4 {
         machine
             .produce(1, "t", partition, -1, batch(&["x"]))
@@ -406,7 +406,7 @@ fn more_forwarded_fetches_than_the_mesh_shall_hold_begin_anew() {
     }
 }
 
-/// A session at the end of `t-0`, on the shard that does not own it.
+/// Creates a session for `t-0` on the shard that does not own it.
 fn consumer_elsewhere(machine: &mut Machine) -> Consumer {
     let owner = machine.on(0, |broker| async move {
         broker.owner(broker.image().topic("t").unwrap(), 0)
@@ -468,7 +468,7 @@ fn a_bulletin_answers_as_the_owner_does() {
         }
         machine.sim.run_for(SECOND);
         for (offset, twist) in (0..10).flat_map(|offset| twists.map(|twist| (offset, twist))) {
-            // After an error a session tells everything anew.
+            // Provoke an error, so that the next response includes the partition again.
             consumer.fetch(&mut machine, &[("t", 0, 99)]);
             let wanted = [("t", 0, offset)];
             let [posted, asked] =

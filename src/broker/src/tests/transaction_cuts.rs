@@ -1,4 +1,4 @@
-//! A power cut at each moment of a transaction's end, and how many writes an end waits for.
+//! Tests of power loss at each point of a transaction commit, and of the number of writes that a commit waits for.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
@@ -8,8 +8,8 @@ use tailwater_shards::sim::{IoKind, Matching};
 
 use super::transactions::{Producer, committed, machine};
 
-/// Cuts the power so long after an end was asked for. What was begun is ended when the broker is back; whether
-/// the end had been told.
+/// Cuts the power `after` EndTxn was sent, and checks that the transaction ends atomically after the restart. Returns
+/// whether EndTxn had been acknowledged.
 fn cut(seed: u64, after: Duration) -> bool {
     let mut machine = machine(seed);
     let mut producer = Producer::new(&mut machine, "a");
@@ -21,7 +21,7 @@ fn cut(seed: u64, after: Duration) -> bool {
     let is_told = ending.is_done();
     machine.restart_after_power_cut(if seed.is_multiple_of(3) { 3 } else { 2 });
     if !is_told {
-        // It may be decided or not. Who comes next makes an end of it.
+        // The commit may or may not be durable. A new producer with the same ID ends the transaction either way.
         Producer::new(&mut machine, "a");
     }
     machine.sim.run_for(Duration::from_secs(1));
@@ -32,10 +32,10 @@ fn cut(seed: u64, after: Duration) -> bool {
         read.iter().all(|(values, _)| *values == read[0].0),
         "all or none: {read:?}"
     );
-    assert!(!is_told || read[0].0 == ["x"], "what was told is so");
+    assert!(!is_told || read[0].0 == ["x"], "an acknowledged commit was lost");
     for (partition, (_, stable)) in (0..).zip(&read) {
         let end = machine.list_offset("t", partition, -1).unwrap().offset;
-        assert_eq!(*stable, end, "nothing is open");
+        assert_eq!(*stable, end, "a transaction is still open");
     }
     is_told
 }
@@ -46,11 +46,11 @@ fn a_coordinator_that_fails_between_its_decision_and_its_markers_writes_them_whe
     let told = told.count();
     assert!(
         (1..40).contains(&told),
-        "{told}: the moments lie around the decision"
+        "{told} of 40 commits acknowledged: crash points must fall on both sides of the decision"
     );
 }
 
-/// The check can fail.
+/// Verifies that the power loss test detects this mutant.
 #[test]
 fn markers_that_overtake_their_decision_are_caught() {
     planted::set(Some(Planted::MarkersBeforeDecision));
@@ -63,7 +63,7 @@ fn markers_that_overtake_their_decision_are_caught() {
     assert!(caught.is_some());
 }
 
-/// Each write takes a simulated second, so that seconds count the writes that follow each other.
+/// Each write takes one simulated second, so the elapsed seconds count sequential writes.
 #[test]
 fn an_end_is_answered_after_one_durable_write_and_read_after_one_or_two() {
     let mut machine = machine(1);

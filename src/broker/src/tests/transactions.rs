@@ -1,4 +1,4 @@
-//! Transactions over shards: each known trap has a test of its name.
+//! Tests of transactions across shards, one for each known failure mode.
 
 use super::compacting::set;
 use super::groups::{ask, commit, fetch};
@@ -21,7 +21,7 @@ const SETTINGS: &[(&str, &str)] = &[
     ("offsets.topic.num.partitions", "4"),
 ];
 
-/// A producer of `transaction.version` 2.
+/// A producer that uses `transaction.version` 2.
 pub(super) struct Producer {
     id: Arc<str>,
     pub(super) given: (i64, i16),
@@ -29,7 +29,7 @@ pub(super) struct Producer {
     sequences: BTreeMap<i32, i32>,
 }
 
-/// Asks again while the coordinators load.
+/// Retries a request while the coordinator is loading or unavailable.
 async fn patiently<T, F>(mut ask: impl FnMut() -> F) -> Result<T, TransactionError>
 where
     F: Future<Output = Result<T, TransactionError>>,
@@ -132,7 +132,7 @@ impl Producer {
     }
 }
 
-/// What a reader of committed records has from a partition, and where its stable records end.
+/// Returns the values that a `read_committed` consumer reads from a partition, and its last stable offset.
 pub(super) fn committed(machine: &mut Machine, partition: i32) -> (Vec<String>, i64) {
     let mut values = Vec::new();
     let mut from = machine.list_offset("t", partition, -2).unwrap().offset;
@@ -179,7 +179,7 @@ fn committed_records_are_read_and_aborted_ones_are_not() {
         for partition in 0..4 {
             producer.produce(&mut machine, partition, &format!("{round}-{partition}"));
         }
-        // Nobody reads them before the end.
+        // The records are not visible before the transaction ends.
         assert_eq!(committed(&mut machine, 0).1, round * 2);
         producer.end(&mut machine, commits);
         machine.sim.run_for(Duration::from_millis(100));
@@ -247,7 +247,7 @@ fn markers_repeated_after_a_restart_change_nothing() {
         assert_eq!(written, [Ok(()), Err(BrokerError::UnknownTopicOrPartition)]);
         assert_eq!(committed(&mut machine, 0).0, ["x"]);
     }
-    // The producer goes on.
+    // The producer can continue.
     producer.produce(&mut machine, 0, "y");
     producer.end(&mut machine, true);
     machine.sim.run_for(Duration::from_millis(100));
@@ -267,7 +267,7 @@ fn a_transaction_of_a_dead_producer_is_aborted_and_its_readers_go_on() {
     assert_eq!(committed(&mut machine, 0), (vec!["x".into()], 4));
     assert_eq!(dead.state(&mut machine), State::CompleteAbort);
     let late = dead.begin_end(&mut machine, true);
-    // As Kafka has it: the end looks like one asked for again, and the transaction has ended otherwise.
+    // As in Kafka, this looks like a retried EndTxn whose transaction ended with the opposite result.
     assert_eq!(machine.finish(late), Err(TransactionError::InvalidTxnState));
 }
 
@@ -289,7 +289,7 @@ fn of_two_producers_with_one_id_the_second_fences_the_first() {
     assert_eq!(committed(&mut machine, 1), (vec![], 0));
 }
 
-/// Large records, so that segments of the least size end soon.
+/// Produces a large transactional record, so that minimum-size segments roll quickly.
 fn push(machine: &mut Machine, producer: &mut Producer, key: &str, value: &str) {
     let sequence = producer.sequences.entry(0).or_default();
     let (id, epoch) = producer.given;
@@ -316,7 +316,7 @@ fn push(machine: &mut Machine, producer: &mut Producer, key: &str, value: &str) 
     outcome.unwrap();
 }
 
-/// The numbers that a reader of committed records finds.
+/// Returns the numeric values that a `read_committed` consumer reads.
 fn numbers(machine: &mut Machine) -> Vec<u32> {
     let values = committed(machine, 0).0.into_iter();
     values.map(|value| value.parse().unwrap()).collect()
@@ -328,7 +328,7 @@ fn aborted_records_stay_unread_over_rolled_segments_restarts_a_trimmed_start_and
     machine.create("t", 1, &[("segment.bytes", "1048576")]);
     let mut good = Producer::new(&mut machine, "good");
     let mut bad = Producer::new(&mut machine, "bad");
-    // Each aborted transaction reaches over two segments or three.
+    // Each aborted transaction spans two or three segments.
     for round in 0_u32..4 {
         for number in 0..20 {
             push(&mut machine, &mut bad, &format!("bad{number}"), "666");
@@ -346,7 +346,7 @@ fn aborted_records_stay_unread_over_rolled_segments_restarts_a_trimmed_start_and
     machine.restart_cleanly(2);
     assert_eq!(numbers(&mut machine), all);
 
-    // From the middle of an aborted transaction on.
+    // Move the log start offset into the middle of an aborted transaction.
     let deleted = machine.on(0, |broker| async move {
         let topic = broker.image().resolve_name("t");
         let part = DeleteRecords {
@@ -374,7 +374,7 @@ fn aborted_records_stay_unread_over_rolled_segments_restarts_a_trimmed_start_and
     assert_eq!(numbers(&mut machine), left);
 }
 
-/// What was aborted is told segment by segment, in a file beside each.
+/// Aborted transactions are indexed per segment, so a fetch reads only the indexes that it needs.
 #[test]
 fn a_fetch_asks_for_no_more_aborted_transactions_than_reach_into_its_records() {
     let mut machine = Machine::with(12, 2, SETTINGS);
@@ -407,7 +407,7 @@ fn what_commits_is_durable_first_also_where_write_caching_acknowledges_earlier()
             producer.produce(&mut machine, partition, "x");
         }
         producer.end(&mut machine, true);
-        // Once the coordinator has noted that all partitions know it, nobody tells them again.
+        // Once the coordinator has recorded CompleteCommit, it never resends the markers.
         while seed % 2 == 1 && producer.state(&mut machine) != State::CompleteCommit {
             machine.sim.run_for(Duration::from_millis(1));
         }
@@ -438,7 +438,7 @@ fn an_acknowledged_record_of_a_transaction_outlives_a_power_cut_whatever_write_c
     }
 }
 
-/// The offset of group `g`, for who minds open transactions.
+/// Fetches the offset of group `g` with `require_stable`.
 pub(super) fn group_offset(machine: &mut Machine) -> Result<i64, GroupError> {
     machine.on(1, |broker| async move {
         let Request::Fetch(mut wanted) = fetch("g") else {
@@ -560,7 +560,7 @@ fn the_largest_timestamp_is_told_to_readers_of_committed_records_once_its_record
         });
         found.unwrap().offset
     };
-    // The marker at 3 has the time of its writing, all records have an earlier one.
+    // The marker at offset 3 has the current time as its timestamp; all records are older.
     assert_eq!(largest(&mut machine, Isolation::ReadUncommitted), 3);
     assert_eq!(largest(&mut machine, Isolation::ReadCommitted), -1);
     open.end(&mut machine, true);

@@ -1,4 +1,4 @@
-//! What would keep a transaction from ending, or from being seen, is refused or has no effect.
+//! Operations that would keep a transaction from completing or becoming visible are rejected or have no effect.
 
 use std::time::Duration;
 

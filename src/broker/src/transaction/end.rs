@@ -1,8 +1,8 @@
-//! How a decided transaction ends: every partition of it gets a marker.
+//! Completes a decided transaction by writing a marker to each of its partitions.
 //!
-//! The coordinator's side tells the owners until all have a durable marker, and then the coordinator. Partitions
-//! of its own shard are told at once: their markers lie behind the decision in the same write-ahead log. Others
-//! are told when the decision is durable.
+//! The coordinator's shard retries until every partition has a durable marker, and then notifies the coordinator.
+//! Markers for its own partitions are appended immediately, because they follow the decision in the same WAL. Markers
+//! for other shards are sent once the decision is durable.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -25,12 +25,12 @@ use crate::producer_state::TransactionEnd;
 
 use crate::until::{Position, Until};
 
-/// What could not be told is told again: after this time, then twice that, and so on.
+/// The initial backoff after a failed marker write. It doubles with each failure.
 const AGAIN_MIN: Duration = Duration::from_millis(5);
-/// And never after longer than this.
+/// The maximum backoff after a failed marker write.
 const AGAIN_MAX: Duration = Duration::from_secs(1);
 
-/// The end of a producer's transaction in partitions of one owner.
+/// A transaction marker with the partitions to write it to.
 #[derive(Clone, Debug)]
 pub(crate) struct Ending {
     pub(crate) end: TransactionEnd,
@@ -39,10 +39,10 @@ pub(crate) struct Ending {
     pub(crate) tps: Vec<TopicPartition>,
 }
 
-/// What became of each partition.
+/// The result for each partition.
 type Ended = Vec<Result<(), BrokerError>>;
 
-/// Has the partitions of a transaction told how it ends. All of the coordinator's log below `durable` says so.
+/// Writes the markers of a decided transaction. The decision is in the coordinator's log below offset `durable`.
 pub(super) fn carry_out(
     broker: &Rc<Inner>,
     runtime: &Rc<Runtime<Transactions>>,
@@ -69,7 +69,7 @@ pub(super) fn carry_out(
     });
     let (broker, runtime) = (broker.clone(), runtime.clone());
     let machine = runtime.machine();
-    // One that was loaded anew has given out all ends again.
+    // A reloaded coordinator has already restarted all pending marker writes.
     let is_over = move |broker: &Inner, runtime: &Runtime<Transactions>| {
         runtime.machine() != machine || runtime.is_closed() || broker.is_stopping()
     };
@@ -111,7 +111,8 @@ pub(super) fn carry_out(
     .detach();
 }
 
-/// The partitions that are still there. What was deleted needs no end, nor does a shadow, which took no record.
+/// Returns the partitions that need a marker. Deleted partitions need none, nor do shadow topics, which accept no
+/// produces.
 fn tps_of(broker: &Inner, work: &EndTransaction) -> Vec<TopicPartition> {
     let image = broker.image();
     let topics = work.partitions.iter();
@@ -134,7 +135,7 @@ fn shares(
     shares
 }
 
-/// Those that are to be told again: all but those that know it, or have gone, or know of a later producer.
+/// Returns the partitions to retry: all that failed, except those that were deleted or have seen a newer epoch.
 fn failed(tps: &[TopicPartition], ended: &Ended) -> Vec<TopicPartition> {
     let is_over = |result: &Result<(), BrokerError>| match result {
         Ok(()) => true,
@@ -150,7 +151,7 @@ fn failed(tps: &[TopicPartition], ended: &Ended) -> Vec<TopicPartition> {
     failed.map(|(tp, _)| *tp).collect()
 }
 
-/// Ends a transaction in partitions, whichever shards have them; an outcome for each, in order.
+/// Writes a marker to partitions on any shards. Returns one result per partition, in order.
 pub(crate) async fn end_in(broker: &Rc<Inner>, ending: Ending) -> Ended {
     let shares = shares(broker, ending.tps.iter().copied());
     let asked = shares.into_iter().map(|(owner, tps)| {
@@ -177,8 +178,7 @@ pub(crate) async fn end_in(broker: &Rc<Inner>, ending: Ending) -> Ended {
     ending.tps.iter().map(of).collect()
 }
 
-/// Ends a transaction in partitions of this shard: in the order of the calls. The outcomes come when the markers
-/// are durable.
+/// Appends a marker to partitions of this shard, in call order. The future completes when the markers are durable.
 pub(crate) fn end_here(broker: &Rc<Inner>, ending: Ending) -> LocalBoxFuture<'static, Ended> {
     let mut until = Until::new(broker);
     let mut ended = Vec::with_capacity(ending.tps.len());
@@ -212,7 +212,7 @@ fn end_one(
         true => broker.groups.find(tp.partition),
         false => None,
     };
-    // A machine that is being read would miss it.
+    // A group coordinator that is still loading would miss the marker.
     if groups.as_ref().is_some_and(|groups| groups.is_loading()) {
         return Err(BrokerError::NotLeaderOrFollower);
     }

@@ -1,9 +1,8 @@
-//! How batches of a transaction come to their partitions: the coordinator says first that the partitions belong
-//! to it.
+//! Confirms with the coordinator that partitions belong to a transaction before their batches are appended (KIP-890).
 //!
-//! Clients of `transaction.version` 2 leave it to their first produce to add a partition; for others it has to
-//! belong to the transaction already (KIP-890). Either way the batches get the transaction's number, by which a
-//! partition knows one that comes when its transaction has ended.
+//! With `transaction.version` 2, the first produce adds the partition implicitly. Older clients must have added it
+//! already, which is only verified. Either way the batches get the transaction's number, with which a partition detects
+//! batches that arrive after their transaction has ended.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -22,19 +21,19 @@ use crate::coordinator::{ask_here, ask_parked, coordinator_of};
 use crate::reach::Reach;
 use crate::until::Until;
 
-/// The transaction that a produce belongs to, as its client says.
+/// The transaction that a Produce request names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProducerTransaction {
     /// The transactional id.
     pub id: Arc<str>,
-    /// The version adds its partitions itself: Produce from 12 on.
+    /// Whether the request adds its partitions to the transaction implicitly (Produce version 12 and above).
     pub adds: bool,
-    /// The client knows an error by which it can abort the transaction and go on: Produce from 11 on.
+    /// Whether the client understands TRANSACTION_ABORTABLE (Produce version 11 and above).
     pub can_abort: bool,
 }
 
-/// Asks the coordinator about partitions that a produce has batches for. `owners` have them. When this returns,
-/// the batches may be appended.
+/// Adds `partitions` to the transaction or verifies them; `owners` are the shards that own them. The batches may be
+/// appended once this returns.
 pub(crate) async fn join(
     broker: &Rc<Inner>,
     transaction: &ProducerTransaction,
@@ -65,12 +64,13 @@ async fn ask(
 ) -> Result<Added, TransactionError> {
     let (partition, owner) = coordinator_of::<Transactions>(broker, id)?;
     if owner != broker.shard {
-        // Whichever port the batches came to: a client does not ask the coordinator for them.
+        // Forward even from a shard's own port: clients send batches to the partition leader, not to the coordinator.
         return added(ask_parked::<Transactions>(broker, Reach::All, id, request, || {}).await?);
     }
     let (reply, durable) = ask_here::<Transactions>(broker, partition, request).await?;
     let durable = planted::twist(Planted::AppendedBeforeJoined, durable, |_| None);
-    // On the coordinator's own shard the batches lie behind its record in the same write-ahead log.
+    // No wait is needed if all partitions are on the coordinator's shard: the batches follow its record in the same
+    // WAL.
     if let Some(durable) = durable
         && owners.iter().any(|other| *other != owner)
     {
@@ -82,7 +82,7 @@ async fn ask(
     added(reply)
 }
 
-/// What a producer is told of the coordinator's refusal: it may know no other error, or take it for another.
+/// Maps a coordinator error to one that clients handle correctly in a Produce response.
 fn told(error: TransactionError, transaction: &ProducerTransaction) -> BrokerError {
     match error {
         TransactionError::ProducerFenced => BrokerError::FencedByCoordinator,
@@ -96,7 +96,7 @@ fn told(error: TransactionError, transaction: &ProducerTransaction) -> BrokerErr
     }
 }
 
-/// What a producer is told of a partition that does not belong to its transaction.
+/// Returns the error for a partition that is not in the producer's transaction.
 pub(crate) fn not_joined(transaction: &ProducerTransaction) -> BrokerError {
     if transaction.can_abort {
         return BrokerError::Transaction(TransactionError::TransactionAbortable);

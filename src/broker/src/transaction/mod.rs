@@ -1,9 +1,9 @@
-//! Transactions: the way of each request about them, and how they end in the partitions.
+//! Transaction requests: routing to the coordinator, and writing markers to partitions.
 //!
-//! Whatever a partition has of an open transaction, the coordinator's log says first that the partition belongs
-//! to it: the first batch is appended once that is durable, or behind it in the same write-ahead log. So a
-//! transaction that has begun anywhere ends there, whatever fails: its coordinator decides, by a request or by
-//! the transaction's timeout, and tells the partitions until all know it, over starts, too.
+//! Invariant: the coordinator's log records that a partition is in a transaction before the partition has any of its
+//! batches. The first batch is appended once that record is durable, or after it in the same WAL. Every started
+//! transaction therefore ends, despite any failure: the coordinator decides on EndTxn or on timeout, and retries the
+//! markers until all are written, also across restarts.
 
 mod end;
 mod join;
@@ -52,7 +52,7 @@ impl Hosted for Transactions {
         ],
     };
     const WHAT: &'static str = "transactions";
-    // An id stays for days after its last use: groups are to have room beside them.
+    // Transactional IDs are kept for days after their last use, so leave half of the budget for groups.
     const MEMORY_PART: u64 = 2;
 
     fn coordinators(broker: &Inner) -> &Coordinators<Self> {
@@ -93,10 +93,10 @@ const MARKERS_PER_STEP: usize = 512;
 type Answer<T> = Result<T, TransactionError>;
 
 fn foreign(reply: &Reply) -> ! {
-    unreachable!("the reply belongs to the request: {reply:?}")
+    unreachable!("unexpected transaction coordinator reply: {reply:?}")
 }
 
-/// The reply to `Add` or `Verify`.
+/// Unwraps the reply to `Add` or `Verify`.
 fn added(reply: Reply) -> Answer<Added> {
     match reply {
         Reply::Added(result) => result,
@@ -116,14 +116,14 @@ async fn fresh(broker: &Rc<Inner>) -> Answer<i64> {
     fresh.map_err(|_| TransactionError::CoordinatorNotAvailable)
 }
 
-/// The end of a producer's transaction as another broker, or who administers the cluster, has it written.
+/// One marker of a WriteTxnMarkers request from another broker or an administrator.
 #[derive(Debug, Clone)]
 pub struct WrittenEnd {
-    /// The producer's id.
+    /// The producer ID.
     pub producer_id: i64,
-    /// Its epoch.
+    /// The producer epoch.
     pub epoch: i16,
-    /// Whether it commits.
+    /// True for a commit marker, false for an abort marker.
     pub commits: bool,
     /// The coordinator's epoch.
     pub coordinator_epoch: i32,
@@ -133,22 +133,21 @@ pub struct WrittenEnd {
     pub partitions: Vec<(Arc<str>, i32)>,
 }
 
-/// What the server asks about transactions.
+/// Transaction requests.
 impl Broker {
-    /// Sees to it that there are coordinators of transactions: the topic that they keep them in is made if it is
-    /// not there.
+    /// Creates `__transaction_state` if it does not exist, which starts the transaction coordinators.
     pub async fn ensure_transaction_coordinators(&self) -> Result<(), BrokerError> {
         coordinator::ensure(&self.inner, Transactions::TOPIC).await
     }
 
-    /// The shard that coordinates a transactional id; none while there are no coordinators.
+    /// Returns the shard that coordinates a transactional ID, or `None` until `__transaction_state` exists.
     pub fn transaction_coordinator(&self, id: &str) -> Option<ShardId> {
         let found = coordinator_of::<Transactions>(&self.inner, id).ok();
         found.map(|(_, shard)| shard)
     }
 
-    /// InitProducerId with a transactional id: the producer id and epoch. `expected` are those that a producer
-    /// recovers with.
+    /// Handles InitProducerId with a transactional ID and returns the producer ID and epoch. `expected` is the current
+    /// ID and epoch of a producer that is recovering from an error.
     pub async fn init_transactional_id(
         &self,
         id: Arc<str>,
@@ -161,7 +160,7 @@ impl Broker {
         {
             return Ok((known.producer_id, known.epoch + 1));
         }
-        // There may be no coordinator yet that could say so.
+        // Check this here, because the coordinator may not exist yet.
         if id.is_empty() {
             return Err(TransactionError::InvalidRequest);
         }
@@ -183,14 +182,14 @@ impl Broker {
         added(self.ask_transaction(&id, Request::Add(add)).await?).map(|_| ())
     }
 
-    /// Which of the partitions do not belong to a producer's transaction.
+    /// Returns the partitions that are not in the producer's transaction.
     pub async fn verify_in_transaction(&self, add: AddPartitions) -> Answer<Partitions> {
         let id = add.id.clone();
         Ok(added(self.ask_transaction(&id, Request::Verify(add)).await?)?.missing)
     }
 
-    /// EndTxn: the producer id and epoch to go on with, -1 for clients that keep theirs. It answers when the
-    /// decision is durable.
+    /// Handles EndTxn. Returns, once the decision is durable, the producer ID and epoch to continue with; -1 for
+    /// clients that keep theirs.
     pub async fn end_transaction(&self, mut end: EndRequest) -> Answer<(i64, i16)> {
         let id = end.id.clone();
         if end.epoch >= i16::MAX - 1 {
@@ -202,7 +201,7 @@ impl Broker {
         }
     }
 
-    /// Asks what may be held until the last transaction of the id has ended. Dropping the future forgets it.
+    /// Sends a request that may wait until the ID's previous transaction has completed. Dropping the future cancels it.
     async fn ask_transaction(&self, id: &str, request: Request) -> Result<Reply, Trouble> {
         ask_parked::<Transactions>(&self.inner, self.reach, id, request, || {}).await
     }
@@ -225,7 +224,7 @@ impl Broker {
         answers.into_iter().map(described).collect()
     }
 
-    /// Lists transactional ids; those of this shard only if it answers for itself alone.
+    /// Lists transactional IDs; only this shard's on a [`Broker::direct`] handle.
     pub async fn list_transactions(&self, filters: Filters) -> Answer<Vec<Listed>> {
         let asked = ask_all::<Transactions>(&self.inner, self.reach, Request::List(filters));
         let listed = asked.await?.into_iter().map(|reply| match reply {
@@ -235,7 +234,8 @@ impl Broker {
         Ok(listed.flatten().collect())
     }
 
-    /// Writes the end of a transaction to partitions; an outcome for each, in order, when it is durable.
+    /// Writes a transaction marker to partitions. Returns one result per partition, in order, once the markers are
+    /// durable.
     pub async fn write_end(&self, end: WrittenEnd) -> Vec<Result<(), BrokerError>> {
         let image = self.inner.image();
         let tp_of = |(name, partition): &(Arc<str>, i32)| {

@@ -1,5 +1,5 @@
-//! Offsets of groups that are committed with a transaction: the partition that a group's coordinator keeps them
-//! in belongs to the transaction as those of its batches do.
+//! Transactional offset commits. The group's `__consumer_offsets` partition is added to the transaction like any
+//! partition that the producer writes to.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,15 +14,15 @@ use crate::broker::Broker;
 use crate::coordinator::{Hosted, coordinator_of};
 
 impl Broker {
-    /// The partition that a group's offsets are kept in, to be added to a transaction; none while there are no
-    /// coordinators of groups.
+    /// Returns the group's `__consumer_offsets` partition, for adding it to a transaction; `None` until that topic
+    /// exists.
     pub fn partition_of_group(&self, group: &str) -> Option<Partitions> {
         let (partition, _) = coordinator_of::<Groups>(&self.inner, group).ok()?;
         Some(of_groups(partition))
     }
 
-    /// TxnOffsetCommit: has the group's partition join the producer's transaction, and then commits offsets that
-    /// count once the transaction does; an outcome for each, in order.
+    /// Handles TxnOffsetCommit: adds or verifies the group's partition in the transaction, then writes offsets that
+    /// take effect when the transaction commits. Returns one result per offset, in order.
     pub async fn commit_offsets_in_transaction(
         &self,
         transaction: &ProducerTransaction,
@@ -47,13 +47,13 @@ impl Broker {
         let group = commit.group.clone();
         match self.ask_group(group, Request::Commit(commit)).await {
             Ok(Reply::Committed(results)) => Ok(results),
-            Ok(other) => unreachable!("the reply belongs to the request: {other:?}"),
+            Ok(other) => unreachable!("unexpected reply to an offset commit: {other:?}"),
             Err(error) => refused(error),
         }
     }
 }
 
-/// That partition of the groups' topic.
+/// Returns the set that contains only this `__consumer_offsets` partition.
 fn of_groups(partition: i32) -> Partitions {
     BTreeMap::from([(Groups::TOPIC.name.into(), BTreeSet::from([partition]))])
 }

@@ -25,7 +25,7 @@ fn of(partitions: i32) -> Interest {
     )
 }
 
-/// Looks at all, watches them, finds nothing.
+/// Simulates an empty read: watches all ready partitions and marks them idle.
 fn settle_all(interest: &mut Interest) -> Vec<Marker> {
     let mut markers = Vec::new();
     for place in interest.take_ready() {
@@ -49,7 +49,7 @@ fn only_marked_or_changed_partitions_are_ready() {
     assert_eq!(
         interest.take_ready().as_slice(),
         [7, 50],
-        "what was not settled stays ready"
+        "partitions not marked idle stay ready"
     );
 }
 
@@ -81,7 +81,7 @@ fn a_forgotten_partition_is_not_ready_and_its_slot_is_used_again() {
     assert_eq!(interest.take_ready().as_slice(), [1]);
     assert!(
         interest.watch(1, tp(9)).is_some(),
-        "the new one needs a watch of its own"
+        "a reused slot needs a new watch"
     );
 }
 

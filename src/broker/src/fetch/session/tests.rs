@@ -20,7 +20,7 @@ fn at(seconds: u64) -> Instant {
     Instant::from_nanos(seconds * 1_000_000_000)
 }
 
-/// Random numbers that are none, but others each time.
+/// Returns a counter that stands in for the random number generator.
 fn counter(from: u64) -> impl FnMut() -> u64 {
     let mut count = from;
     move || {
@@ -44,7 +44,7 @@ fn create(cache: &mut SessionCache, partitions: i32, seconds: u64) -> Option<i32
     created.ok().map(|session| session.id)
 }
 
-/// One incremental fetch, answered.
+/// Runs one complete incremental fetch.
 fn use_once(
     cache: &mut SessionCache,
     id: i32,
@@ -133,11 +133,11 @@ fn a_full_cache_gives_way_to_stale_and_to_smaller_sessions_only() {
     assert_eq!(
         create(&mut cache, 100, 119),
         None,
-        "young sessions stay, however small"
+        "new sessions are not evicted, however small"
     );
     use_once(&mut cache, small, 1, 119).unwrap();
     use_once(&mut cache, large, 1, 119).unwrap();
-    // Both have lived long enough now, and neither is stale.
+    // Both sessions are now old enough to be evicted, and neither is idle.
     let middle = create(&mut cache, 5, 121).unwrap();
     assert_eq!(
         use_once(&mut cache, small, 2, 121),
@@ -146,10 +146,10 @@ fn a_full_cache_gives_way_to_stale_and_to_smaller_sessions_only() {
     assert_eq!(
         create(&mut cache, 4, 122),
         None,
-        "the smallest old one is larger"
+        "the smallest evictable session is larger"
     );
     use_once(&mut cache, middle, 1, 239).unwrap();
-    // Not used for more than two minutes.
+    // `large` has been idle for more than two minutes.
     assert!(create(&mut cache, 1, 240).is_some());
     assert_eq!(
         use_once(&mut cache, large, 2, 240),
@@ -167,15 +167,15 @@ fn sessions_hold_no_more_partitions_than_memory_is_there_for() {
     let mut cache = cache(1_000);
     cache.bound(10 * PARTITION_BYTES);
     let first = create(&mut cache, 6, 0).unwrap();
-    assert_eq!(create(&mut cache, 5, 1), None, "answered without a session");
+    assert_eq!(create(&mut cache, 5, 1), None, "no session is created above the limit");
     assert!(create(&mut cache, 4, 1).is_some());
-    // One that was not used for long goes.
+    // An idle session is evicted.
     let idle = EVICTION.as_secs() + 1;
     assert!(create(&mut cache, 5, idle).is_some());
     assert!(cache.remove(first).is_none());
     assert_eq!(
         create(&mut cache, 11, 10 * idle),
         None,
-        "more than there ever is"
+        "the session alone exceeds the limit"
     );
 }

@@ -11,7 +11,7 @@ use crate::nodes::Nodes;
 use std::sync::Arc;
 
 impl Controller {
-    /// Changes the overrides of each resource. A resource that the request has twice gets one outcome.
+    /// Changes the overrides of each resource. A resource that is repeated in the request gets one result.
     pub(crate) fn alter_configs(
         &mut self,
         asked: &[ConfigChange],
@@ -32,7 +32,7 @@ impl Controller {
         Decision { outcomes, changes }
     }
 
-    /// The change to make, if it is allowed; `None` when all is as it should be already.
+    /// Validates a change and returns its metadata record, or `None` if nothing would change.
     fn decide_alteration(&self, asked: &ConfigChange) -> Result<Option<Change>, BrokerError> {
         let (resource, settings) = (&asked.resource, self.state.image().settings());
         match resource.kind {
@@ -68,7 +68,7 @@ impl Controller {
     }
 }
 
-/// Which broker's values a resource's name means.
+/// Resolves the name of a broker resource to a configuration scope.
 pub(crate) fn broker_scope(name: &str, nodes: &Nodes) -> Result<BrokerScope, BrokerError> {
     if name.is_empty() {
         return Ok(BrokerScope::AllBrokers);
@@ -81,18 +81,18 @@ pub(crate) fn broker_scope(name: &str, nodes: &Nodes) -> Result<BrokerScope, Bro
     if !nodes.has(id) {
         return Err(unexpected_broker_id(&nodes.named(), name));
     }
-    // What is set of one shard is the process's, and so every shard's.
+    // Configuration is process-wide, so setting it for one shard's broker ID sets it for all shards.
     Ok(BrokerScope::ThisBroker)
 }
 
-/// The sentence for a broker that is not the one asked.
+/// Returns the error for a broker ID that is not this broker's.
 pub(crate) fn unexpected_broker_id(expected: &str, got: &str) -> BrokerError {
     BrokerError::InvalidRequest(format!(
         "Unexpected broker id, expected {expected} or empty string, but received {got}"
     ))
 }
 
-/// The sentence for a resource that has no configurations here.
+/// Returns the error for an unsupported resource type.
 pub(crate) fn unknown_resource(number: i8) -> BrokerError {
     BrokerError::InvalidRequest(format!("Unknown resource type {number}"))
 }

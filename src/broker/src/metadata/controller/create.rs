@@ -14,7 +14,7 @@ use tailwater_shards::planted::{self, Planted};
 use uuid::Uuid;
 
 impl Controller {
-    /// Creates topics. A name that the request has twice gets one outcome, as in Kafka.
+    /// Creates topics. As in Kafka, a name that is repeated in the request gets one result.
     pub(crate) fn create_topics(
         &mut self,
         topics: &[CreateTopic],
@@ -57,7 +57,7 @@ impl Controller {
         let partitions = self.check_layout(topic)?;
         self.check_room(partitions, partitions)?;
         self.check_topic_config_size(&Overrides::new(), &overrides)?;
-        let partitions = i32::try_from(partitions).expect("bounded for each request");
+        let partitions = i32::try_from(partitions).expect("partition count is limited per request");
         let created = |id| CreatedTopic {
             id,
             partitions,
@@ -102,7 +102,7 @@ impl Controller {
         }
     }
 
-    /// How many partitions the topic gets, if its layout can be had.
+    /// Validates the partition count, replication factor and assignment. Returns the partition count.
     fn check_layout(&self, topic: &CreateTopic) -> Result<usize, BrokerError> {
         if !topic.assignments.is_empty() {
             return self.check_manual_layout(topic);
@@ -180,7 +180,7 @@ impl Controller {
         usize::try_from(count).unwrap_or(0)
     }
 
-    /// What existing names are taken for, if any name of the request can collide at all.
+    /// Maps collision keys to existing topic names. Empty if no requested name can collide.
     fn collision_keys(&self, topics: &[&CreateTopic]) -> BTreeMap<String, String> {
         if !topics.iter().any(|topic| can_collide(&topic.name)) {
             return BTreeMap::new();

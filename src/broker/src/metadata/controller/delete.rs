@@ -9,11 +9,11 @@ use std::collections::BTreeSet;
 use tailwater_transaction::Transactions;
 
 impl Controller {
-    /// Deletes topics. A name or id that the request has twice gets one outcome, as in Kafka.
+    /// Deletes topics. As in Kafka, a name or ID that is repeated in the request gets one result.
     pub(crate) fn delete_topics(&mut self, keys: &[TopicKey]) -> Decision<Vec<DeletedTopic>> {
         let (unique, doubled) = sort_out(keys, |key| key);
         let mut outcomes: Vec<DeletedTopic> = doubled.into_iter().map(refused_double).collect();
-        // Ids go first: a name that means one of them is the one at fault.
+        // Process IDs first, so that a name that refers to the same topic is the one reported as a duplicate.
         let (by_id, by_name): (Vec<_>, Vec<_>) = unique
             .into_iter()
             .partition(|key| matches!(key, TopicKey::Id(_)));
@@ -54,11 +54,11 @@ impl Controller {
         let result = if !image.settings().delete_topics {
             Err(BrokerError::TopicDeletionDisabled)
         } else if &*topic.name == Transactions::TOPIC.name {
-            // Kafka deletes it. What is open then stands before committed records for ever.
-            let sentence = "Open transactions could not end without it.".to_owned();
+            // Kafka allows this, but open transactions would then block `read_committed` consumers forever.
+            let sentence = "The transaction state topic cannot be deleted: open transactions could never complete.".to_owned();
             Err(BrokerError::InvalidTopic(sentence))
         } else {
-            assert!(deleted.insert(topic.id), "one topic is deleted once");
+            assert!(deleted.insert(topic.id), "topic is deleted twice in one request");
             let change = Change::DeleteTopic { id: topic.id };
             self.take(&change);
             changes.push(change);

@@ -1,10 +1,9 @@
-//! The controller: decides every change of the metadata, on shard 0.
+//! The controller, which decides every metadata change on shard 0.
 //!
-//! A plain state machine. A request comes in with what it needs from outside (fresh ids), and
-//! outcomes go out with the changes to be logged; the state has them already, because a snapshot
-//! must hold all that was handed to the log. Outcomes may be told once the changes are durable and
-//! every shard has the new image; the glue in `metadata::service` sees to it, one request at a
-//! time.
+//! It is a deterministic state machine: a request comes with its external inputs (new IDs) and returns results plus the
+//! records to log. The records are applied to the state immediately, because a snapshot must contain everything handed
+//! to the log. Results may be sent only after the records are durable and every shard has the new image;
+//! `metadata::service` ensures that, one request at a time.
 
 mod configs;
 mod create;
@@ -32,26 +31,26 @@ use uuid::Uuid;
 
 /// The most partitions that one request may ask for, as in Kafka.
 pub(crate) const REQUEST_PARTITIONS_MAX: usize = 10_000;
-/// The most partitions of one topic.
+/// The maximum partition count of one topic.
 pub(crate) const TOPIC_PARTITIONS_MAX: usize = 100_000;
-/// The most partitions of all topics: each costs memory for as long as the broker runs.
+/// The maximum partition count over all topics, because every partition permanently uses memory.
 pub(crate) const ALL_PARTITIONS_MAX: usize = 200_000;
-/// How many producer ids are granted at once.
+/// The number of producer IDs allocated per block.
 pub(crate) const PRODUCER_ID_BLOCK: i64 = 1000;
-/// How many producer ids a generation may grant before it comes to those of the next one.
+/// The size of the producer ID range reserved for each generation (process run).
 pub(crate) const PRODUCER_IDS_OF_GENERATION: i64 = 1 << 40;
 
-/// Outcomes, and the changes to log before they may be told.
+/// A request's results, with the records that must be durable before the results are sent.
 #[derive(Debug)]
 pub(crate) struct Decision<T> {
-    /// What to answer.
+    /// The results for the response.
     pub(crate) outcomes: T,
-    /// What to log, in order. Empty: nothing changed.
+    /// The records to log, in order; empty if nothing changed.
     pub(crate) changes: Vec<Change>,
 }
 
 impl<T> Decision<T> {
-    /// The same with other outcomes.
+    /// Transforms the results, keeping the records.
     pub(crate) fn map<U>(self, outcomes: impl FnOnce(T) -> U) -> Decision<U> {
         Decision {
             outcomes: outcomes(self.outcomes),
@@ -60,7 +59,7 @@ impl<T> Decision<T> {
     }
 }
 
-/// The metadata and what decides over it.
+/// The metadata state machine.
 #[derive(Clone)]
 pub(crate) struct Controller {
     state: MetadataState,
@@ -69,7 +68,7 @@ pub(crate) struct Controller {
 }
 
 impl Controller {
-    /// A controller over replayed state.
+    /// Creates a controller from replayed state.
     pub(crate) fn new(state: MetadataState, generation: u64, nodes: Nodes) -> Self {
         Self {
             state,
@@ -78,14 +77,14 @@ impl Controller {
         }
     }
 
-    /// The state with all changes decided so far.
+    /// Returns the state, including all changes decided so far.
     pub(crate) fn state(&self) -> &MetadataState {
         &self.state
     }
 
-    /// Where this generation's producer ids begin. Damage may have taken the grants of the ones
-    /// before, and a batch under an id that is given again would pass for one sent twice: it would be
-    /// acknowledged, and not be there.
+    /// Returns the first producer ID of this generation. Each generation has its own range because corruption may have
+    /// lost earlier allocation records. A batch with a reused ID could be mistaken for a duplicate, and be acknowledged
+    /// without being stored.
     fn first_producer_id(&self) -> i64 {
         if planted::is(Planted::ProducerIdsReused) {
             return 0;
@@ -94,30 +93,30 @@ impl Controller {
         generation.saturating_mul(PRODUCER_IDS_OF_GENERATION)
     }
 
-    /// Grants a block of producer ids: the first of it.
+    /// Allocates a block of producer IDs and returns the first.
     pub(crate) fn grant_producer_ids(&mut self) -> Decision<Result<i64, BrokerError>> {
         let first = self.state.next_producer_id().max(self.first_producer_id());
         let Some(end) = first.checked_add(PRODUCER_ID_BLOCK) else {
-            let detail = "all producer ids were granted".to_owned();
+            let detail = "producer IDs are exhausted".to_owned();
             return self.take_all(Err(BrokerError::Unexpected { detail }), Vec::new());
         };
         self.take_all(Ok(first), vec![Change::GrantProducerIds { end }])
     }
 
-    /// Takes changes into the state, and decides for them.
+    /// Applies `changes` to the state and returns them as a decision.
     pub(crate) fn take_all<T>(&mut self, outcomes: T, changes: Vec<Change>) -> Decision<T> {
         changes.iter().for_each(|change| self.take(change));
         Decision { outcomes, changes }
     }
 
-    /// Takes a change into the state.
+    /// Applies a record to the state.
     fn take(&mut self, change: &Change) {
         self.state
             .apply(change)
-            .expect("the controller decides only what can be applied");
+            .expect("controller produced a record that cannot be applied");
     }
 
-    /// Checks brokers assigned by hand, in Kafka's order and words.
+    /// Validates a manual replica assignment, with Kafka's order of checks and messages.
     fn check_assignment(
         &self,
         brokers: &[i32],
@@ -150,7 +149,7 @@ impl Controller {
                 "The manual partition assignment includes a partition with {} replica(s), but this is not consistent with previous partitions, which have {replicas} replica(s).",
                 brokers.len()
             )),
-            // Where a partition lives follows from its topic's id.
+            // A partition's shard is derived from its topic ID and cannot be chosen.
             _ if self.nodes.count() > 1 => refuse(
                 "A manual partition assignment cannot be followed: the brokers are shards of one process, which places partitions itself.".to_owned(),
             ),
@@ -171,7 +170,7 @@ impl Controller {
         Ok(())
     }
 
-    /// Refuses more partitions than the broker shall hold.
+    /// Checks the per-topic and broker-wide partition limits.
     fn check_room(&self, topic_partitions: usize, added: usize) -> Result<(), BrokerError> {
         if topic_partitions > TOPIC_PARTITIONS_MAX {
             return Err(BrokerError::PolicyViolation(format!(
@@ -187,7 +186,7 @@ impl Controller {
     }
 }
 
-/// The parts of a request whose key it names once, and the keys that it names more often.
+/// Splits a request into the entries whose key occurs once, and the keys that are repeated.
 fn sort_out<T, K: Ord>(parts: &[T], key: fn(&T) -> &K) -> (Vec<&T>, BTreeSet<&K>) {
     let mut seen = BTreeSet::new();
     let doubled: BTreeSet<&K> = parts.iter().map(key).filter(|k| !seen.insert(*k)).collect();
@@ -195,7 +194,7 @@ fn sort_out<T, K: Ord>(parts: &[T], key: fn(&T) -> &K) -> (Vec<&T>, BTreeSet<&K>
     (unique.collect(), doubled)
 }
 
-/// One outcome for each key that a request names twice.
+/// Returns one INVALID_REQUEST result for each repeated key.
 fn refuse_all<K: Clone, T>(
     doubled: BTreeSet<&K>,
     sentence: &str,
@@ -207,10 +206,10 @@ fn refuse_all<K: Clone, T>(
         .collect()
 }
 
-/// The sentence for a request that asks for too many partitions at once.
+/// Returns the error for a request that creates too many partitions.
 fn too_many_partitions() -> BrokerError {
     BrokerError::PolicyViolation("Excessively large number of partitions per request.".to_owned())
 }
 
-/// A source of fresh topic ids.
+/// A source of new topic IDs.
 pub(crate) type FreshIds<'a> = &'a mut dyn FnMut() -> Uuid;

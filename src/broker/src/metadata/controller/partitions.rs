@@ -7,11 +7,11 @@ use crate::BrokerError;
 use crate::metadata::CreatePartitions;
 use crate::metadata::change::Change;
 
-/// The outcome for each topic, by name.
+/// The result for each topic, by name.
 type Outcomes = Vec<(String, Result<(), BrokerError>)>;
 
 impl Controller {
-    /// Adds partitions. A name that the request has twice gets one outcome, as in Kafka.
+    /// Adds partitions to topics. As in Kafka, a name that is repeated in the request gets one result.
     pub(crate) fn create_partitions(
         &mut self,
         topics: &[CreatePartitions],
@@ -42,8 +42,8 @@ impl Controller {
             return Err(BrokerError::UnknownTopicOrPartition);
         };
         if topic.is_internal() {
-            // A group's partition is its hash by the number of partitions: with more, the groups
-            // and offsets that there are would be looked for elsewhere.
+            // A group's partition is its hash modulo the partition count, so adding partitions would make existing
+            // groups and offsets unreachable.
             return Err(BrokerError::InvalidPartitions(format!(
                 "The number of partitions of {} cannot change.",
                 wanted.name
@@ -62,7 +62,7 @@ impl Controller {
                 wanted.name, wanted.count
             )));
         }
-        let added = usize::try_from(wanted.count - has).expect("more than it has");
+        let added = usize::try_from(wanted.count - has).expect("new partition count is larger");
         if let Some(assignments) = &wanted.assignments {
             if assignments.len() != added {
                 return Err(BrokerError::InvalidReplicaAssignment(format!(

@@ -1,4 +1,4 @@
-//! Decisions about users: credentials, access rights, quotas and delegation tokens, in Kafka's words.
+//! Validates changes to credentials, ACLs, quotas and delegation tokens, using Kafka's error messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,25 +15,25 @@ use crate::metadata::limits::{self, Usage, check_name};
 use crate::metadata::security::{Quotas, Security, SecurityChange};
 use crate::{Broker, BrokerError};
 
-/// Bytes of a salt, and of a password that was salted.
+/// The maximum size of a salt and of a salted password, in bytes.
 const SALTED_BYTES_MAX: usize = 1_024;
 /// The most ACLs in one metadata log entry, and the size after which an entry takes no more. An entry has to fit
 /// one WAL file.
 const ACLS_PER_CHANGE: usize = 1_000;
 const ACL_BYTES_PER_CHANGE: usize = 256 << 10;
 
-/// A credential to be set, as AlterUserScramCredentials brings it.
+/// A credential to create or replace, from AlterUserScramCredentials.
 #[derive(Clone)]
 pub struct Upsertion {
-    /// Whose.
+    /// The user name.
     pub user: Arc<str>,
-    /// Kafka's number of the mechanism.
+    /// The SCRAM mechanism's number in the Kafka protocol.
     pub mechanism: i8,
-    /// How often the password was hashed.
+    /// The number of hash iterations.
     pub iterations: i32,
-    /// With what.
+    /// The salt.
     pub salt: Vec<u8>,
-    /// What came out.
+    /// The salted password.
     pub salted: Vec<u8>,
 }
 
@@ -44,12 +44,12 @@ impl std::fmt::Debug for Upsertion {
     }
 }
 
-/// An entity, and its quotas by Kafka's names; none takes one away.
+/// A quota entity with its changes by quota name; `None` removes a quota.
 pub(crate) type QuotaAlteration = (Entity, Vec<(String, Option<f64>)>);
 
-/// Why something is refused.
+/// The reason why a change to ACLs, credentials, quotas or delegation tokens was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[allow(missing_docs, reason = "the sentences say it")]
+#[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum SecurityRefusal {
     #[error("Attempt to delete a user credential that does not exist")]
     NoSuchCredential,
@@ -63,16 +63,16 @@ pub enum SecurityRefusal {
     Invalid(String),
     #[error("This broker keeps at most {0}.")]
     TooMany(String),
-    #[error("there is no such token")]
+    #[error("The delegation token was not found.")]
     NoSuchToken,
-    #[error("the token's time is up")]
+    #[error("The delegation token has expired.")]
     TokenExpired,
-    #[error("the token is somebody else's")]
+    #[error("The principal is not an owner or renewer of the delegation token.")]
     TokenOfOthers,
 }
 
 impl SecurityRefusal {
-    /// Kafka's code for it.
+    /// Returns the Kafka error code.
     pub fn code(&self) -> i16 {
         match self {
             Self::NoSuchCredential => code::RESOURCE_NOT_FOUND,
@@ -88,25 +88,25 @@ impl SecurityRefusal {
     }
 }
 
-/// One outcome.
+/// The result of one security change.
 pub type Refusable<T> = Result<T, SecurityRefusal>;
 
-/// What became of each user's credentials.
+/// The result of AlterUserScramCredentials for each user.
 pub type AlteredCredentials = Vec<(Arc<str>, Refusable<()>)>;
 
-/// What a decision adds its changes to.
+/// The security records that a request produces.
 type Changes = Vec<SecurityChange>;
 
-/// Each change of what is known of users is durable, and in force on every shard, when it is answered.
+/// Security changes. Each method returns once its change is durable and applied on every shard.
 impl Broker {
-    /// Takes these entries in, all or none.
+    /// Creates the ACLs, either all or none.
     pub async fn create_acls(&self, acls: Vec<Acl>) -> Result<(), BrokerError> {
         Ok(self
             .secure_batch(acls.len(), |it, changes| it.create_acls(acls, changes))
             .await??)
     }
 
-    /// Takes out what each filter picks, and returns that.
+    /// Deletes the ACLs that match each filter and returns them per filter.
     pub async fn delete_acls(&self, filters: Vec<AclFilter>) -> Result<Vec<Vec<Acl>>, BrokerError> {
         // Each filter is compared with every ACL.
         let items = filters.len() * self.image().security().acls.len();
@@ -115,7 +115,7 @@ impl Broker {
         Ok(self.secure_batch(items, decide).await??)
     }
 
-    /// Forgets the credentials of some users and mechanisms, and sets others.
+    /// Deletes and upserts SCRAM credentials.
     pub async fn alter_credentials(
         &self,
         deletions: Vec<(Arc<str>, i8)>,
@@ -128,7 +128,7 @@ impl Broker {
         .await
     }
 
-    /// Changes quotas; an outcome for each entity, in order.
+    /// Changes quotas. Returns one result per entity, in order.
     pub async fn alter_quotas(
         &self,
         alterations: Vec<QuotaAlteration>,
@@ -147,15 +147,15 @@ impl Broker {
         self.secure_batch(items, decide).await
     }
 
-    /// Keeps a fresh delegation token.
+    /// Stores a new delegation token.
     pub async fn create_token(&self, token: Token) -> Result<(), BrokerError> {
         Ok(self
             .secure(|it, changes| it.create_token(token, changes))
             .await??)
     }
 
-    /// Moves a token's end to `period_ms` after `now_ms`, if `principal` may; a negative period ends the token at
-    /// once. Returns the end, as Unix time in ms.
+    /// Sets a token's expiry to `period_ms` after `now_ms`, if `principal` is allowed to. A negative period expires the
+    /// token immediately. Returns the new expiry as Unix time in ms.
     pub async fn move_token(
         &self,
         id: Arc<str>,
@@ -171,7 +171,7 @@ impl Broker {
         .await?
     }
 
-    /// Forgets tokens whose time is up at that Unix time in ms.
+    /// Removes the tokens that have expired at `now_ms` (Unix time).
     pub async fn sweep_tokens(&self, now_ms: i64) -> Result<(), BrokerError> {
         self.secure(move |it, changes| {
             let tokens = it.security().tokens.values();
@@ -266,7 +266,7 @@ impl Controller {
     ) -> AlteredCredentials {
         let security = self.security();
         let mut decided: BTreeMap<Arc<str>, Refusable<SecurityChange>> = BTreeMap::new();
-        // A user has one outcome, and one change at most.
+        // Each user gets one result and at most one change.
         let mut decide = |user: Arc<str>, change: Refusable<SecurityChange>| {
             let change = match decided.get(&user) {
                 None => change,
@@ -317,7 +317,7 @@ impl Controller {
             _ => return refuse("Too many iterations"),
         }
         if wanted.salt.len().max(wanted.salted.len()) > SALTED_BYTES_MAX {
-            return refuse("Too long a salt or password");
+            return refuse("Salt or salted password is too long");
         }
         let key = (Arc::clone(&wanted.user), mechanism);
         let is_new = !self.security().credentials.contains_key(&key);

@@ -1,6 +1,7 @@
-//! Topics that copy those of another cluster: they come, change and go with their source, until they are promoted.
+//! Metadata changes for shadow topics, which mirror topics of another cluster. They are created, altered and deleted
+//! along with their source until they are promoted.
 //!
-//! Invariant: nothing that a source does reaches a topic that has left [`Phase::Following`].
+//! Invariant: no change in the source affects a topic that has left [`Phase::Following`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,20 +17,20 @@ use crate::metadata::{
     Handover, OFFSETS_TOPIC, Origin, Phase, TRANSACTIONS_TOPIC, check_topic_name,
 };
 
-/// A topic as its source has it.
+/// A topic's metadata in the source cluster.
 #[derive(Clone, Debug)]
 pub struct SourceTopic {
-    /// Its name, there and here.
+    /// The topic's name, which is the same in both clusters.
     pub name: Arc<str>,
-    /// With an epoch for each of its partitions. Those of partitions that are here already do not count.
+    /// The topic's origin, with one epoch per partition. Epochs of partitions that already exist here are ignored.
     pub origin: Origin,
-    /// Its configurations, from [`crate::Broker::usable_overrides`].
+    /// The topic's configuration, from [`crate::Broker::usable_overrides`].
     pub overrides: BTreeMap<String, String>,
 }
 
-/// Each returns the changes to make. A request that comes too late for its topic changes nothing.
+/// Each method returns the records to apply; none if the topic has been deleted or has left the expected phase.
 impl Controller {
-    /// The source has deleted the topic of this shadow.
+    /// Deletes a shadow topic whose source topic was deleted.
     pub(crate) fn delete_shadow(&self, id: Uuid) -> Vec<Change> {
         Vec::from_iter(self.followed(id).map(|_| Change::DeleteTopic { id }))
     }
@@ -44,7 +45,7 @@ impl Controller {
         self.state.image().topic_by_id(id)?.followed()
     }
 
-    /// Makes the shadow, or makes it like its source.
+    /// Creates the shadow topic, or updates it to match its source.
     pub(crate) fn follow(
         &self,
         wanted: SourceTopic,
@@ -64,7 +65,7 @@ impl Controller {
         let Some(topic) = self.state.image().topic(&name) else {
             self.check_room(partitions, partitions)?;
             self.check_topic_config_size(&BTreeMap::new(), &overrides)?;
-            check_name("source's cluster id", &origin.cluster_id)?;
+            check_name("source cluster ID", &origin.cluster_id)?;
             return Ok(vec![Change::CreateShadow {
                 id: fresh_id(),
                 name,

@@ -227,7 +227,7 @@ fn layouts_are_refused_in_kafkas_words() {
         ..assigned("t", &[(0, &[NODE])])
     };
     assert_eq!(told(world.create_one(both)).0, code::INVALID_REQUEST);
-    assert!(world.logged.is_empty(), "nothing that is refused is logged");
+    assert!(world.logged.is_empty(), "rejected requests write no records");
 }
 
 #[test]
@@ -328,7 +328,7 @@ fn validating_changes_nothing() {
     let decision = world
         .controller
         .create_topics(&[topic("t")], true, &mut || {
-            unreachable!("no id is used up")
+            unreachable!("validation must not allocate a topic ID")
         });
     let outcomes = world.take(decision);
     assert_eq!(outcomes[0].1.as_ref().unwrap().id, Uuid::nil());
@@ -461,7 +461,7 @@ fn overrides_are_set_deleted_and_replaced() {
     assert_eq!(
         world.logged.len(),
         logged,
-        "what changes nothing is not logged"
+        "a no-op change writes no record"
     );
 }
 
@@ -477,7 +477,7 @@ fn operations_are_refused_in_kafkas_words() {
         (append.code(), append.to_string()),
         (code::INVALID_CONFIG, sentence)
     );
-    // Appending what is there already changes nothing.
+    // Appending a value that is already in the list changes nothing.
     world
         .alter(of_topic("t"), &[("cleanup.policy", 2, Some("delete"))])
         .unwrap();
@@ -488,7 +488,7 @@ fn operations_are_refused_in_kafkas_words() {
         .alter(of_topic("t"), &[("cleanup.policy", 2, Some("shrink"))])
         .unwrap_err();
     assert_eq!(other.code(), code::INVALID_CONFIG);
-    // As in Kafka, what is set must fit what holds besides.
+    // As in Kafka, a new value must be consistent with the topic's other settings.
     world
         .alter(of_topic("t"), &[("max.compaction.lag.ms", 0, Some("5"))])
         .unwrap();

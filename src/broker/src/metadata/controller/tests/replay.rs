@@ -1,4 +1,4 @@
-//! What replay gives.
+//! Tests of metadata replay and producer ID allocation.
 
 use super::*;
 
