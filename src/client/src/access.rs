@@ -1,4 +1,4 @@
-//! What users may do, and how much of it: access control lists and quotas.
+//! Admin operations for ACLs and client quotas.
 
 use kafka_protocol::messages::alter_client_quotas_request::{EntityData, EntryData, OpData};
 use kafka_protocol::messages::create_acls_request::AclCreation;
@@ -12,10 +12,10 @@ use tailwater_security::{Acl, NamePattern, Numbered, Operation, Permission, Reso
 use crate::client::text;
 use crate::{Client, Error, Runtime};
 
-/// Kafka's number for "any".
+/// Kafka's `ANY` code in ACL filters.
 const ANY: i8 = 1;
 
-/// Whom a quota is for: kinds (`user`, `client-id`, `ip`) with names, of which none is the default.
+/// A quota entity: pairs of entity type (`user`, `client-id`, `ip`) and name. A name of `None` is the default entity.
 pub type QuotaEntity = Vec<(String, Option<String>)>;
 
 fn acl(
@@ -36,10 +36,10 @@ fn acl(
 }
 
 impl<R: Runtime> Client<R> {
-    /// All entries of the cluster's access control lists; those of kinds that this client does not know are left out.
+    /// Lists the cluster's ACLs, omitting those with codes that this client does not know.
     ///
     /// # Errors
-    /// They may not be seen, or nobody's access is checked there.
+    /// Fails if the user is not authorized or the cluster has no authorizer.
     pub async fn acls(&mut self) -> Result<Vec<Acl>, Error> {
         let request = |_| {
             DescribeAclsRequest::default()
@@ -54,7 +54,7 @@ impl<R: Runtime> Client<R> {
         let answer = self.ask_controller(3, request).await?;
         let sentence = answer.error_message.as_deref();
         Error::check(answer.error_code, sentence, || {
-            "listing access rights".to_owned()
+            "listing ACLs".to_owned()
         })?;
         let mut all = Vec::new();
         for of in &answer.resources {
@@ -67,10 +67,10 @@ impl<R: Runtime> Client<R> {
         Ok(all)
     }
 
-    /// Takes entries in.
+    /// Creates ACLs.
     ///
     /// # Errors
-    /// One is refused; others may be in.
+    /// Fails if any ACL is rejected. The others may have been created.
     pub async fn add_acls(&mut self, acls: &[Acl]) -> Result<(), Error> {
         let creation = |acl: &Acl| {
             AclCreation::default()
@@ -87,15 +87,15 @@ impl<R: Runtime> Client<R> {
         let answer = self.ask_controller(3, request).await?;
         answer.results.iter().try_for_each(|made| {
             Error::check(made.error_code, made.error_message.as_deref(), || {
-                "changing access rights".to_owned()
+                "changing ACLs".to_owned()
             })
         })
     }
 
-    /// Takes exactly these entries out.
+    /// Deletes the ACLs that match `acls` exactly.
     ///
     /// # Errors
-    /// One is refused; others may be out.
+    /// Fails if any deletion is rejected. The others may have succeeded.
     pub async fn remove_acls(&mut self, acls: &[Acl]) -> Result<(), Error> {
         let filter = |acl: &Acl| {
             DeleteAclsFilter::default()
@@ -112,15 +112,15 @@ impl<R: Runtime> Client<R> {
         let answer = self.ask_controller(3, request).await?;
         answer.filter_results.iter().try_for_each(|gone| {
             Error::check(gone.error_code, gone.error_message.as_deref(), || {
-                "changing access rights".to_owned()
+                "changing ACLs".to_owned()
             })
         })
     }
 
-    /// All quotas: names and values a second, of each entity.
+    /// Lists each entity's quotas as names and per-second values.
     ///
     /// # Errors
-    /// They may not be seen.
+    /// Fails if the user is not authorized.
     pub async fn quotas(&mut self) -> Result<Vec<(QuotaEntity, Vec<(String, f64)>)>, Error> {
         let request = |_| DescribeClientQuotasRequest::default();
         let answer = self.ask_controller(1, request).await?;
@@ -140,10 +140,10 @@ impl<R: Runtime> Client<R> {
         Ok(entries.collect())
     }
 
-    /// Changes an entity's quotas; none takes one away.
+    /// Changes an entity's quotas. A value of `None` removes the quota.
     ///
     /// # Errors
-    /// They may not be changed, or one is refused: then none is.
+    /// Fails if the user is not authorized or a quota is invalid. Nothing is changed in that case.
     pub async fn set_quotas(
         &mut self,
         entity: &QuotaEntity,

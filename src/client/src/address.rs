@@ -1,22 +1,22 @@
-//! Where a broker is, as people write it.
+//! Parsing and formatting of broker addresses.
 
 use std::fmt;
 use std::str::FromStr;
 
-/// Kafka's own port, where none is given.
+/// Kafka's default port, used if an address has none.
 pub const PORT: u16 = 9092;
 
 /// A host and a port.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Address {
-    /// A name or a number; of IPv6 without brackets.
+    /// A host name or IP address. IPv6 addresses have no brackets.
     pub host: String,
     /// The port.
     pub port: u16,
 }
 
 impl Address {
-    /// One that a broker tells.
+    /// Creates an address from a broker's advertised host and port.
     pub(crate) fn told(host: &str, port: i32) -> Self {
         Self {
             host: host.to_owned(),
@@ -28,9 +28,9 @@ impl Address {
 impl FromStr for Address {
     type Err = String;
 
-    /// `HOST`, `HOST:PORT`, `[IPV6]:PORT` or a bare `IPV6`.
+    /// Parses `HOST`, `HOST:PORT`, `[IPV6]:PORT` or a bare `IPV6`.
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("`{text}` is no address: write HOST:PORT, as in localhost:{PORT}");
+        let wrong = || format!("invalid address `{text}`: expected HOST:PORT, for example localhost:{PORT}");
         let (host, port) = match text.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
             Some((host, "")) => (host, None),
             Some((host, port)) => (host, Some(port.strip_prefix(':').ok_or_else(wrong)?)),

@@ -1,4 +1,4 @@
-//! What changes a cluster: topics, their partitions and configurations, their first offsets.
+//! Admin operations for topics, partitions, configurations and log directories.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,51 +24,52 @@ use crate::{Client, Error, Runtime};
 const TOPIC: i8 = 2;
 const BROKER: i8 = 4;
 
-/// A configuration's value is the topic's own.
+/// The config source `DYNAMIC_TOPIC_CONFIG`.
 const OF_TOPIC: i8 = 1;
-/// Nobody has set it, for the topic or for its brokers.
+/// The config source `DEFAULT_CONFIG`.
 const BUILT_IN: i8 = 5;
 
-/// A topic to be made.
+/// The specification of a topic to create.
 #[derive(Debug, Clone, Default)]
 pub struct NewTopic {
-    /// Its name.
+    /// The topic name.
     pub name: String,
-    /// How many partitions; `None` for the cluster's default.
+    /// The partition count, or `None` for the cluster's default.
     pub partitions: Option<i32>,
-    /// How many brokers have each; `None` for the cluster's default.
+    /// The replication factor, or `None` for the cluster's default.
     pub replicas: Option<i16>,
-    /// Its configurations.
+    /// Topic configuration overrides.
     pub configs: Vec<(String, String)>,
 }
 
-/// A topic's configuration.
+/// One configuration entry of a topic or broker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigEntry {
-    /// The name.
+    /// The configuration key.
     pub name: String,
-    /// The value; `None` for a secret.
+    /// The value, or `None` if it is sensitive.
     pub value: Option<String>,
-    /// Whether the topic has it of its own, and not by default.
+    /// Whether the value is a topic-level override.
     pub is_own: bool,
-    /// Whether anybody has set it, for the topic or for its brokers.
+    /// Whether the value was set explicitly, for the topic or for the brokers.
     pub is_set: bool,
 }
 
-/// By the names of topics their configurations, or why they are not told.
+/// Each topic's configuration entries, or the error for that topic, by topic name.
 pub type Configs = BTreeMap<String, Result<Vec<ConfigEntry>, Error>>;
 
-/// What becomes of a configuration.
+/// A change to one configuration entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConfigChange {
-    /// It has this value.
+    /// Sets a key to a value.
     Set(String, String),
-    /// It has the default again.
+    /// Resets a key to its default.
     Reset(String),
 }
 
 impl<R: Runtime> Client<R> {
-    /// Asks the controller, which every broker of a newer cluster can stand for.
+    /// Sends a request to the broker advertised as the controller, or to any broker if there is none. In KRaft clusters
+    /// any broker forwards it.
     pub(crate) async fn ask_controller<Q: Request>(
         &mut self,
         highest: i16,
@@ -80,7 +81,7 @@ impl<R: Runtime> Client<R> {
         }
     }
 
-    /// The ids of all brokers.
+    /// Returns the IDs of all brokers.
     pub(crate) async fn brokers(&mut self) -> Result<Vec<i32>, Error> {
         let cluster = self.describe(Some(&[])).await?;
         Ok(cluster.brokers.into_keys().collect())
@@ -90,10 +91,10 @@ impl<R: Runtime> Client<R> {
         i32::try_from(self.config.answer_max.as_millis()).unwrap_or(i32::MAX)
     }
 
-    /// Makes a topic; with `only_validate` only says whether it could.
+    /// Creates a topic, or only validates the request if `only_validate` is set.
     ///
     /// # Errors
-    /// It is there, or something of it is refused.
+    /// Fails if the topic exists or its settings are rejected.
     pub async fn create_topic(
         &mut self,
         topic: &NewTopic,
@@ -124,10 +125,10 @@ impl<R: Runtime> Client<R> {
         })
     }
 
-    /// Deletes a topic, with all it has.
+    /// Deletes a topic and its data.
     ///
     /// # Errors
-    /// It is not there, or may not be deleted.
+    /// Fails if the topic does not exist or the deletion is not allowed.
     pub async fn delete_topic(&mut self, name: &str) -> Result<(), Error> {
         let timeout_ms = self.timeout_ms();
         let request = |_| {
@@ -143,10 +144,10 @@ impl<R: Runtime> Client<R> {
         })
     }
 
-    /// Has a topic have so many partitions, which have to be more than now.
+    /// Increases a topic's partition count to `count`.
     ///
     /// # Errors
-    /// They are not, or the topic is not there.
+    /// Fails if `count` does not exceed the current count, or the topic does not exist.
     pub async fn add_partitions(
         &mut self,
         name: &str,
@@ -172,27 +173,27 @@ impl<R: Runtime> Client<R> {
         })
     }
 
-    /// A topic's configurations, by name.
+    /// Returns a topic's configuration entries, sorted by key.
     ///
     /// # Errors
-    /// It is not there, or may not be seen.
+    /// Fails if the topic does not exist or the user is not authorized.
     pub async fn configs(&mut self, topic: &str) -> Result<Vec<ConfigEntry>, Error> {
         let found = self.configs_of(&[topic]).await?.remove(topic);
         found.ok_or_else(|| self.left_out(topic))?
     }
 
-    /// As [`Client::configs`], of many topics in one request; each has an outcome of its own.
+    /// Like [`Client::configs`], for many topics in one request. Each topic has its own result.
     ///
     /// # Errors
-    /// Nobody answers.
+    /// Fails if no broker responds.
     pub async fn configs_of(&mut self, topics: &[&str]) -> Result<Configs, Error> {
         self.describe_configs(TOPIC, topics, None).await
     }
 
-    /// What a broker answers when it is asked for this one configuration of all brokers.
+    /// Describes the cluster-wide broker configuration key `name`.
     ///
     /// # Errors
-    /// It may not be seen.
+    /// Fails if the user is not authorized.
     pub async fn cluster_configs(&mut self, name: &str) -> Result<Vec<ConfigEntry>, Error> {
         let found = self
             .describe_configs(BROKER, &[""], Some(name))
@@ -221,7 +222,7 @@ impl<R: Runtime> Client<R> {
         for found in answer.await?.results {
             let name = found.resource_name.to_string();
             let told = Error::check(found.error_code, found.error_message.as_deref(), || {
-                format!("configurations of {}", key.unwrap_or(&name))
+                format!("describing configurations of {}", key.unwrap_or(&name))
             });
             let entries = found.configs.into_iter().map(|config| ConfigEntry {
                 name: config.name.to_string(),
@@ -236,10 +237,10 @@ impl<R: Runtime> Client<R> {
         Ok(all)
     }
 
-    /// Changes a topic's configurations, all or none.
+    /// Changes a topic's configuration entries atomically.
     ///
     /// # Errors
-    /// One is unknown or has an impossible value.
+    /// Fails if a key is unknown or a value is invalid.
     pub async fn alter_configs(
         &mut self,
         topic: &str,
@@ -275,10 +276,10 @@ impl<R: Runtime> Client<R> {
         })
     }
 
-    /// Deletes what a partition has below an offset. The new first offset.
+    /// Deletes a partition's records below an offset (DeleteRecords). Returns the new log start offset.
     ///
     /// # Errors
-    /// There is no such offset.
+    /// Fails if the offset is out of range.
     pub async fn trim(&mut self, topic: &str, partition: i32, below: i64) -> Result<i64, Error> {
         let wanted = DeleteRecordsPartition::default()
             .with_partition_index(partition)
@@ -308,11 +309,11 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// The broker whose log directory is fullest, and the share that is used; none if no broker tells, as those
-    /// before Kafka 3.3.
+    /// Returns the ID of the broker with the fullest log directory and the fraction in use. Returns `None` if no broker
+    /// reports disk space, as before Kafka 3.3.
     ///
     /// # Errors
-    /// A broker does not answer.
+    /// Fails if a broker does not respond.
     pub async fn fullest_disk(&mut self) -> Result<Option<(i32, f64)>, Error> {
         let brokers = self.brokers().await?;
         let mut fullest = None;
@@ -329,10 +330,10 @@ impl<R: Runtime> Client<R> {
         Ok(fullest)
     }
 
-    /// Bytes that each partition's first replica takes on its disk, as far as brokers tell.
+    /// Returns each partition's size on disk in bytes, from the first broker that reports a replica of it.
     ///
     /// # Errors
-    /// A broker does not answer.
+    /// Fails if a broker does not respond.
     pub async fn sizes(&mut self) -> Result<BTreeMap<(Arc<str>, i32), i64>, Error> {
         let brokers = self.brokers().await?;
         let mut sizes = BTreeMap::new();

@@ -1,4 +1,4 @@
-//! Record batches as a broker has them, not taken apart.
+//! Fetching of raw, undecoded record batches.
 
 use bytes::Bytes;
 use kafka_protocol::messages::FetchRequest;
@@ -7,15 +7,15 @@ use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use crate::client::topic_name;
 use crate::{Client, Error, Runtime};
 
-/// How much one call brings, or one batch that is larger.
+/// The fetch size limit. A single larger batch is still returned.
 const BYTES_MAX: i32 = 4 << 20;
 
 impl<R: Runtime> Client<R> {
-    /// Batches from the one that holds `offset` on, those of aborted transactions and control batches too. The last
-    /// may be cut off. Nothing at the high watermark: it does not wait.
+    /// Fetches raw batches, starting with the one that contains `offset` and including aborted and control batches. The
+    /// last batch may be truncated. Does not wait, so the result is empty at the high watermark.
     ///
     /// # Errors
-    /// The partition or the offset is not there, or may not be read.
+    /// Fails if the partition does not exist, the offset is out of range, or the user is not authorized.
     pub async fn batches(
         &mut self,
         topic: &str,

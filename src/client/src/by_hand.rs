@@ -1,7 +1,7 @@
-//! Requests made by hand: what no client would send, and what is sent so often that only the parts that change
-//! are written anew.
+//! A builder for raw request frames: for malformed requests in tests, and for hot paths that patch an encoded request
+//! instead of encoding it again.
 
-/// Bytes in Kafka's encoding, one field after the other.
+/// A builder that appends fields in Kafka's wire encoding.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Frame {
     bytes: Vec<u8>,
@@ -9,10 +9,10 @@ pub struct Frame {
 }
 
 impl Frame {
-    /// Where a request has its correlation id.
+    /// The byte position of the correlation ID in a request frame.
     pub const CORRELATION_AT: usize = 8;
 
-    /// A request of a version without tagged fields, up to its body; its correlation id is 0.
+    /// Starts a request with a non-flexible header and correlation ID 0.
     #[must_use]
     pub fn request(api_key: i16, version: i16, client_id: &str) -> Self {
         let frame = Self {
@@ -22,73 +22,73 @@ impl Frame {
         frame.i16(api_key).i16(version).i32(0).text(client_id)
     }
 
-    /// Bytes that are no request, such as what lies within one.
+    /// Starts a byte sequence without a length prefix or header, such as a nested structure.
     #[must_use]
     pub fn bare() -> Self {
         Self::default()
     }
 
-    /// Bytes as they are.
+    /// Appends bytes unchanged.
     #[must_use]
     pub fn raw(mut self, bytes: &[u8]) -> Self {
         self.bytes.extend_from_slice(bytes);
         self
     }
 
-    /// One byte.
+    /// Appends an `INT8`.
     #[must_use]
     pub fn i8(self, value: i8) -> Self {
         self.raw(&value.to_be_bytes())
     }
 
-    /// Two bytes.
+    /// Appends an `INT16`.
     #[must_use]
     pub fn i16(self, value: i16) -> Self {
         self.raw(&value.to_be_bytes())
     }
 
-    /// Four bytes.
+    /// Appends an `INT32`.
     #[must_use]
     pub fn i32(self, value: i32) -> Self {
         self.raw(&value.to_be_bytes())
     }
 
-    /// Eight bytes.
+    /// Appends an `INT64`.
     #[must_use]
     pub fn i64(self, value: i64) -> Self {
         self.raw(&value.to_be_bytes())
     }
 
-    /// How many elements follow.
+    /// Appends an array length.
     ///
     /// # Panics
-    /// If that does not fit.
+    /// Panics if `count` exceeds `i32::MAX`.
     #[must_use]
     pub fn count(self, count: usize) -> Self {
-        self.i32(i32::try_from(count).expect("a bounded count"))
+        self.i32(i32::try_from(count).expect("count must fit in an i32"))
     }
 
-    /// A text with its length in two bytes.
+    /// Appends a string with a 16-bit length.
     ///
     /// # Panics
-    /// If that does not fit.
+    /// Panics if the length exceeds `i16::MAX`.
     #[must_use]
     pub fn text(self, text: &str) -> Self {
-        let length = i16::try_from(text.len()).expect("a bounded text");
+        let length = i16::try_from(text.len()).expect("string length must fit in an i16");
         self.i16(length).raw(text.as_bytes())
     }
 
-    /// Bytes with their length in four.
+    /// Appends bytes with a 32-bit length.
     ///
     /// # Panics
-    /// If that does not fit.
+    /// Panics if the length exceeds `i32::MAX`.
     #[must_use]
     pub fn bytes(self, bytes: &[u8]) -> Self {
         self.count(bytes.len()).raw(bytes)
     }
 
-    /// A number of versions with tagged fields: a count, one more than it is where null can be said, or 0 for
-    /// no tagged fields.
+    /// Appends an unsigned varint. Flexible versions use it for compact lengths (length plus one) and for the number of
+    /// tagged fields.
     #[must_use]
     pub fn varint(mut self, mut value: usize) -> Self {
         while value >= 0x80 {
@@ -99,26 +99,26 @@ impl Frame {
         self
     }
 
-    /// A text of versions with tagged fields.
+    /// Appends a compact string.
     #[must_use]
     pub fn compact(self, text: &str) -> Self {
         self.varint(text.len() + 1).raw(text.as_bytes())
     }
 
-    /// Bytes so far: where the next field begins.
+    /// Returns the current length, which is the position of the next field.
     #[must_use]
     pub fn at(&self) -> usize {
         self.bytes.len()
     }
 
-    /// All of it; a request with its length.
+    /// Returns the encoded bytes, with the length prefix filled in for a request.
     ///
     /// # Panics
-    /// If that does not fit.
+    /// Panics if the length exceeds `i32::MAX`.
     #[must_use]
     pub fn end(mut self) -> Vec<u8> {
         if self.is_request {
-            let length = i32::try_from(self.bytes.len() - 4).expect("a bounded frame");
+            let length = i32::try_from(self.bytes.len() - 4).expect("frame length must fit in an i32");
             self.bytes[..4].copy_from_slice(&length.to_be_bytes());
         }
         self.bytes

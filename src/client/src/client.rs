@@ -1,8 +1,7 @@
-//! The way to the right broker: who leads what, who coordinates whom, and another try when that has
-//! changed.
+//! Request routing to partition leaders and group coordinators, with retries.
 //!
-//! Owns the connections and what is known of the cluster. An error that may pass makes the client forget
-//! whom it asked, and ask anew after a pause, until [`Config::timeout`].
+//! The client owns the connections and the cached cluster metadata. After a retriable error it invalidates the cache
+//! and retries with backoff until [`Config::timeout`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,18 +20,18 @@ use crate::{Address, Config, Connection, Error, Runtime};
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Kafka's code for a partition without a leader.
+/// The error code for a partition without a leader.
 const LEADER_NOT_AVAILABLE: i16 = 5;
 const UNKNOWN_TOPIC_OR_PARTITION: i16 = 3;
 
-/// A place in a partition, by time or by its ends.
+/// A position in a partition: its start, its end, or a timestamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum When {
-    /// The first offset there is.
+    /// The log start offset.
     Earliest,
-    /// The offset that the next record will have.
+    /// The offset of the next record to be written.
     Latest,
-    /// The first record of that Unix time in ms, or after it.
+    /// The first record with a timestamp at or after this Unix time in milliseconds.
     At(i64),
 }
 
@@ -46,12 +45,12 @@ impl When {
     }
 }
 
-/// A cluster's client.
+/// A client for one Kafka cluster.
 #[derive(Debug)]
 pub struct Client<R: Runtime> {
     pub(crate) runtime: R,
     pub(crate) config: Config,
-    /// The broker that answered first, and is asked what anybody knows.
+    /// The connection to the first reachable broker, used for requests that any broker can serve.
     bootstrap: Option<Connection<R::Stream>>,
     connections: BTreeMap<i32, Connection<R::Stream>>,
     cluster: Cluster,
@@ -62,7 +61,7 @@ pub(crate) fn text(text: &str) -> StrBytes {
     StrBytes::from_string(text.to_owned())
 }
 
-/// A topic's name as requests have it.
+/// Converts a topic name to its protocol type.
 pub fn topic_name(name: &str) -> TopicName {
     TopicName(text(name))
 }
@@ -71,15 +70,15 @@ fn metadata_request(topics: Option<&[&str]>, may_create: bool, version: i16) -> 
     let wanted = |name: &&str| MetadataRequestTopic::default().with_name(Some(topic_name(name)));
     MetadataRequest::default()
         .with_topics(topics.map(|topics| topics.iter().map(wanted).collect()))
-        // Older ones have no say in it.
+        // Versions before 4 cannot disable auto-creation.
         .with_allow_auto_topic_creation(may_create || version < 4)
 }
 
 impl<R: Runtime> Client<R> {
-    /// Connects to the first bootstrap broker that answers.
+    /// Connects to the first reachable bootstrap broker.
     ///
     /// # Errors
-    /// None does; the last one's reason.
+    /// Returns the last connection error if no broker is reachable.
     pub async fn connect(runtime: R, config: Config) -> Result<Self, Error> {
         let mut client = Self {
             runtime,
@@ -93,10 +92,10 @@ impl<R: Runtime> Client<R> {
         Ok(client)
     }
 
-    /// Whoever answers. Bootstrap brokers first, then those that were learned since.
+    /// Returns a connection to any broker, trying the bootstrap servers first and then brokers from metadata.
     pub(crate) async fn any(&mut self) -> Result<&mut Connection<R::Stream>, Error> {
         if self.bootstrap.is_none() {
-            let mut last = Error::Usage("no broker is named to begin with".to_owned());
+            let mut last = Error::Usage("no bootstrap servers are configured".to_owned());
             let learned = self.cluster.brokers.values().map(|broker| &broker.addr);
             let addrs: Vec<Address> = self
                 .config
@@ -119,20 +118,20 @@ impl<R: Runtime> Client<R> {
             }
         }
         let now = self.runtime.now();
-        let connection = self.bootstrap.as_mut().expect("it was just made");
+        let connection = self.bootstrap.as_mut().expect("connection was opened above");
         connection.keep_in(now).await?;
         Ok(connection)
     }
 
-    /// Whether the broker that answered first has that version of an API.
+    /// Returns whether the bootstrap broker supports this version of an API.
     ///
     /// # Errors
-    /// Nobody answers.
+    /// Fails if no broker is reachable.
     pub async fn speaks(&mut self, api_key: i16, version: i16) -> Result<bool, Error> {
         Ok(self.any().await?.speaks(api_key, version))
     }
 
-    /// The broker of that id.
+    /// Returns the connection to broker `id`, opening it if necessary.
     pub(crate) async fn node(&mut self, id: i32) -> Result<&mut Connection<R::Stream>, Error> {
         if !self.connections.contains_key(&id) {
             if !self.cluster.brokers.contains_key(&id) {
@@ -148,7 +147,7 @@ impl<R: Runtime> Client<R> {
             self.connections.insert(id, connection);
         }
         let now = self.runtime.now();
-        let connection = self.connections.get_mut(&id).expect("it was just made");
+        let connection = self.connections.get_mut(&id).expect("connection was opened above");
         connection.keep_in(now).await?;
         Ok(connection)
     }
@@ -165,7 +164,8 @@ impl<R: Runtime> Client<R> {
         }
     }
 
-    /// Forgets what may have changed: connections that are of no use any more, and who does what.
+    /// Invalidates the cached leaders and coordinators. Also closes all connections, unless `error` is an error code
+    /// from a broker.
     pub(crate) fn forget(&mut self, error: &Error) {
         if !matches!(error, Error::Refused(_)) {
             self.connections.clear();
@@ -175,7 +175,7 @@ impl<R: Runtime> Client<R> {
         self.coordinators.clear();
     }
 
-    /// Tries until it succeeds, fails for good, or has taken [`Config::timeout`].
+    /// Retries `attempt` until it succeeds, fails with a non-retriable error, or [`Config::timeout`] elapses.
     pub(crate) async fn retry<T>(
         &mut self,
         mut attempt: impl AsyncFnMut(&mut Self) -> Result<T, Error>,
@@ -188,7 +188,7 @@ impl<R: Runtime> Client<R> {
                 Err(error) => error,
             };
             self.forget(&error);
-            // It was there before: it may come back.
+            // The cluster was reachable before, so an unreachable broker may come back.
             let may_pass = error.is_retriable() || matches!(error, Error::Unreachable { .. });
             if !may_pass || self.runtime.now() + pause >= due {
                 return Err(error);
@@ -198,7 +198,7 @@ impl<R: Runtime> Client<R> {
         }
     }
 
-    /// Asks any broker, in the greatest version up to `highest`.
+    /// Sends a request to any broker, using the highest supported version up to `highest`.
     pub(crate) async fn ask<Q: Request>(
         &mut self,
         highest: i16,
@@ -213,7 +213,7 @@ impl<R: Runtime> Client<R> {
         self.noted(answer)
     }
 
-    /// After a failure the connection is of no use: what is still to come would be taken for another answer.
+    /// Drops the connections after a failure, because a late response would be mistaken for that of another request.
     fn noted<T>(&mut self, answer: Result<T, Error>) -> Result<T, Error> {
         if let Err(error) = &answer {
             self.forget(error);
@@ -221,7 +221,7 @@ impl<R: Runtime> Client<R> {
         answer
     }
 
-    /// Asks that broker.
+    /// Sends a request to broker `node`.
     pub(crate) async fn ask_node<Q: Request>(
         &mut self,
         node: i32,
@@ -237,7 +237,7 @@ impl<R: Runtime> Client<R> {
         self.noted(answer)
     }
 
-    /// As [`Client::ask_coordinator`], of a request that waits for so long by itself.
+    /// Like [`Client::ask_coordinator`], for a request that the broker may hold for up to `waits`.
     pub(crate) async fn ask_coordinator_and_wait<Q: Request>(
         &mut self,
         group: &str,
@@ -256,7 +256,7 @@ impl<R: Runtime> Client<R> {
         self.noted(answer)
     }
 
-    /// Asks the coordinator of a group. Whoever reads the answer turns its code into an error.
+    /// Sends a request to a group's coordinator. The caller must check the response's error code.
     pub(crate) async fn ask_coordinator<Q: Request>(
         &mut self,
         group: &str,
@@ -281,20 +281,19 @@ impl<R: Runtime> Client<R> {
         Ok(found.node_id.0)
     }
 
-    /// The cluster as it is now, with these topics, or with all of them. A topic that is not there has an
-    /// error.
+    /// Fetches current metadata for `topics`, or for all topics if `None`. A missing topic has a non-zero error code.
     ///
     /// # Errors
-    /// Nobody answers.
+    /// Fails if no broker responds.
     pub async fn describe(&mut self, topics: Option<&[&str]>) -> Result<Cluster, Error> {
         self.retry(async |client| client.metadata(topics, false).await)
             .await
     }
 
-    /// These topics as one broker knows them, which may be behind the others. Asked once.
+    /// Fetches topic metadata from one specific broker, whose view may be stale. Does not retry.
     ///
     /// # Errors
-    /// It does not answer.
+    /// Fails if the broker does not respond.
     pub async fn describe_at(&mut self, node: i32, topics: &[&str]) -> Result<Cluster, Error> {
         let request = |version| metadata_request(Some(topics), false, version);
         Ok(Cluster::of(self.ask_node(node, 12, request).await?))
@@ -314,10 +313,10 @@ impl<R: Runtime> Client<R> {
         Ok(cluster)
     }
 
-    /// A topic, as it was known last or is now.
+    /// Returns a topic's metadata, from the cache if present.
     ///
     /// # Errors
-    /// It is not there, or may not be seen.
+    /// Fails if the topic does not exist or the user is not authorized.
     pub async fn topic(&mut self, name: &str) -> Result<Arc<Topic>, Error> {
         if let Some(topic) = self.cluster.topics.get(name) {
             return Ok(Arc::clone(topic));
@@ -328,13 +327,14 @@ impl<R: Runtime> Client<R> {
             .as_ref()
             .map_or(UNKNOWN_TOPIC_OR_PARTITION, |topic| topic.error);
         Error::check(error, None, || format!("topic {name}"))?;
-        Ok(topic.expect("one without an error is there"))
+        Ok(topic.expect("a topic without an error code is present"))
     }
 
-    /// As [`Client::topic`], of one that the cluster may make now, if it does so by itself.
+    /// Like [`Client::topic`], but allows the cluster to auto-create the topic. Retries until a new topic appears in
+    /// metadata.
     ///
     /// # Errors
-    /// As there; a topic that was just made may not be known yet, which is tried again.
+    /// Fails like [`Client::topic`].
     pub async fn topic_to_write(&mut self, name: &str) -> Result<Arc<Topic>, Error> {
         if let Some(topic) = self.cluster.topics.get(name) {
             return Ok(Arc::clone(topic));
@@ -346,7 +346,7 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// Who leads a partition.
+    /// Returns the ID of a partition's leader.
     pub(crate) async fn leader(&mut self, topic: &str, partition: i32) -> Result<i32, Error> {
         let known = self.topic(topic).await?;
         let found = known.partition(partition);
@@ -356,14 +356,14 @@ impl<R: Runtime> Client<R> {
             Some(_) => 0,
         };
         Error::check(code, None, || format!("partition {topic}-{partition}"))?;
-        Ok(found.and_then(|found| found.leader).expect("it has one"))
+        Ok(found.and_then(|found| found.leader).expect("leader was checked above"))
     }
 
-    /// Offsets of places in partitions, each partition once; `None` where no record is that young. Each
-    /// leader is asked once.
+    /// Resolves positions to offsets, with one ListOffsets request per leader. Each partition may appear only once. An
+    /// offset is `None` if no record is at or after the timestamp.
     ///
     /// # Errors
-    /// The first that failed.
+    /// Returns the first error of any partition.
     pub async fn offsets(
         &mut self,
         wanted: &[(Arc<str>, i32, When)],
@@ -378,10 +378,10 @@ impl<R: Runtime> Client<R> {
         Ok(wanted.iter().map(of).collect())
     }
 
-    /// As [`Client::offsets`], with the end where no record is that young.
+    /// Like [`Client::offsets`], but returns the end offset if no record is at or after the timestamp.
     ///
     /// # Errors
-    /// As there.
+    /// Returns the first error of any partition.
     pub async fn places(&mut self, wanted: &[(Arc<str>, i32, When)]) -> Result<Vec<i64>, Error> {
         let found = self.offsets(wanted).await?;
         let without = wanted.iter().zip(&found).filter(|(_, at)| at.is_none());
@@ -397,10 +397,10 @@ impl<R: Runtime> Client<R> {
         Ok(found.into_iter().map(or_end).collect())
     }
 
-    /// First offset, and offset of the next record, of each partition that anybody leads.
+    /// Returns the start and end offset of each partition that has a leader.
     ///
     /// # Errors
-    /// The first that failed.
+    /// Returns the first error of any partition.
     pub async fn bounds(&mut self, topic: &Topic) -> Result<BTreeMap<i32, (i64, i64)>, Error> {
         let led = topic.partitions.iter();
         let led = led.filter(|partition| partition.leader.is_some());
@@ -418,13 +418,13 @@ impl<R: Runtime> Client<R> {
             .collect())
     }
 
-    /// An answer that does not say what was asked.
+    /// Builds the error for a response that omits a requested item.
     pub(crate) fn left_out(&self, what: &str) -> Error {
         let asked = self.bootstrap.as_ref().map(|connection| connection.addr());
         let asked = asked.or(self.config.bootstrap.first());
         Error::Malformed {
-            addr: asked.expect("a client has somebody to ask").clone(),
-            why: format!("it leaves out {what}"),
+            addr: asked.expect("a connected client has a bootstrap address").clone(),
+            why: format!("missing {what}"),
         }
     }
 
@@ -462,7 +462,7 @@ impl<R: Runtime> Client<R> {
                 for partition in topic.partitions {
                     let index = partition.partition_index;
                     Error::check(partition.error_code, None, || {
-                        format!("offsets of {name}-{index}")
+                        format!("listing offsets of {name}-{index}")
                     })?;
                     found.insert((Arc::clone(&name), index), partition.offset);
                 }

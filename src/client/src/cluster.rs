@@ -1,4 +1,4 @@
-//! What a cluster looks like: brokers, topics, who leads what.
+//! Cluster metadata: brokers, topics and partition leaders.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,55 +11,55 @@ use uuid::Uuid;
 
 use crate::Address;
 
-/// The brokers of a cluster, and topics as they were asked for.
+/// The brokers of a cluster and the requested topics.
 #[derive(Debug, Clone, Default)]
 pub struct Cluster {
-    /// Its name for itself.
+    /// The cluster ID.
     pub id: Option<String>,
-    /// The broker that leads it.
+    /// The ID of the broker advertised as the controller.
     pub controller: Option<i32>,
-    /// By their ids.
+    /// The brokers by ID.
     pub brokers: BTreeMap<i32, Broker>,
-    /// By their names.
+    /// The topics by name.
     pub topics: BTreeMap<Arc<str>, Arc<Topic>>,
 }
 
-/// A broker.
+/// The metadata of a broker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Broker {
-    /// Where clients are told that it is.
+    /// The advertised address.
     pub addr: Address,
-    /// Where it stands.
+    /// The broker's rack.
     pub rack: Option<String>,
 }
 
-/// A topic.
+/// The metadata of a topic.
 #[derive(Debug, Clone)]
 pub struct Topic {
-    /// Its name.
+    /// The topic name.
     pub name: Arc<str>,
-    /// Its id; nil from brokers before Kafka 2.8.
+    /// The topic ID, or nil from brokers before Kafka 2.8.
     pub id: Uuid,
-    /// Whether it is the cluster's own.
+    /// Whether this is an internal topic.
     pub is_internal: bool,
-    /// Kafka's code if it cannot be told, 0 if it can.
+    /// The Kafka error code, or 0 on success.
     pub error: i16,
-    /// In the order of their indexes.
+    /// The partitions, sorted by index.
     pub partitions: Vec<Partition>,
 }
 
-/// A partition.
+/// The metadata of a partition.
 #[derive(Debug, Clone)]
 pub struct Partition {
-    /// Its index.
+    /// The partition index.
     pub index: i32,
-    /// Who leads it; nobody while one is elected.
+    /// The leader's broker ID, or `None` during an election.
     pub leader: Option<i32>,
-    /// The leader's epoch, -1 from old brokers.
+    /// The leader epoch, or -1 from old brokers.
     pub leader_epoch: i32,
-    /// Who has it.
+    /// The broker IDs of the replicas.
     pub replicas: Vec<i32>,
-    /// Who has all of it.
+    /// The broker IDs of the in-sync replicas.
     pub in_sync: Vec<i32>,
 }
 
@@ -95,7 +95,7 @@ impl Topic {
         }
     }
 
-    /// The partition of that index.
+    /// Returns the partition with this index.
     #[must_use]
     pub fn partition(&self, index: i32) -> Option<&Partition> {
         let mut partitions = self.partitions.iter();

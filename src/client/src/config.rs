@@ -1,35 +1,35 @@
-//! What a client is told about its cluster.
+//! Client configuration.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::{Address, Login};
 
-/// How to reach a cluster, and how long to try.
+/// The connection, security and timeout settings of a client.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Brokers to ask first; the others are learned from them.
+    /// The bootstrap servers, from which the other brokers are discovered.
     pub bootstrap: Vec<Address>,
-    /// The client's name for itself, shown to operators.
+    /// The client ID sent in request headers.
     pub client_id: String,
-    /// How long one connection may take to be made.
+    /// The timeout for establishing one connection.
     pub connect_max: Duration,
-    /// How long a broker may take for one answer, beyond what it was asked to wait.
+    /// The timeout for one response, in addition to any wait that the request specifies.
     pub answer_max: Duration,
-    /// How long a call is tried again for.
+    /// The total time for which a call is retried.
     pub timeout: Duration,
-    /// Whether records of transactions that have not ended, or were given up, are read too.
+    /// Whether to use the `read_uncommitted` isolation level.
     pub reads_uncommitted: bool,
-    /// The longest answer that is read, in bytes.
+    /// The maximum accepted response size in bytes.
     pub answer_bytes_max: usize,
-    /// What connections are encrypted with, if they are.
+    /// The TLS configuration, or `None` for plaintext.
     pub tls: Option<Arc<rustls::ClientConfig>>,
-    /// Who the client is, if it has to log in.
+    /// The SASL credentials, if authentication is required.
     pub login: Option<Login>,
 }
 
 impl Config {
-    /// With these brokers, and what suits most.
+    /// Creates a configuration with these bootstrap servers and default settings.
     #[must_use]
     pub fn new(bootstrap: Vec<Address>) -> Self {
         Self {

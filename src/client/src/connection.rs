@@ -1,4 +1,4 @@
-//! One connection: requests out, answers in, in order.
+//! A connection to one broker, with pipelined requests and in-order responses.
 
 use std::collections::VecDeque;
 use std::io;
@@ -13,12 +13,12 @@ use tailwater_wire::skim::response;
 use crate::tls::{Tls, Transport};
 use crate::{Address, Config, Error, Login, Runtime, Stream};
 
-/// Beyond this a frame's buffer grows by what has come, not by what is announced.
+/// Above this size, a response buffer grows with the bytes received rather than with the declared length.
 const STEP_BYTES: usize = 16 << 20;
-/// A large answer's buffer is a multiple of this, so that the next answer fits as a rule.
+/// Large response buffers are rounded up to a multiple of this size, so that they can usually be reused.
 const LARGE_BYTES: usize = 1 << 20;
 
-/// A connection to a broker whose versions are known.
+/// A connection to a broker whose API versions have been negotiated.
 #[derive(Debug)]
 pub struct Connection<S> {
     stream: Transport<S>,
@@ -26,15 +26,15 @@ pub struct Connection<S> {
     client_id: StrBytes,
     answer_bytes_max: usize,
     answer_max: Duration,
-    /// Key, least and greatest version.
+    /// The broker's supported APIs as (key, minimum version, maximum version).
     served: Vec<(i16, i16, i16)>,
     correlation: i32,
-    /// Those that wait for their answers.
+    /// The requests in flight, oldest first.
     sent: VecDeque<Sent>,
-    /// What the last answer lay in, if that was a large one: [`STEP_BYTES`] at most.
+    /// The buffer of the last large response, kept for reuse. At most [`STEP_BYTES`].
     spare: Bytes,
 
-    /// Who the client is, and when it has to say so again.
+    /// The SASL credentials, and when re-authentication is due.
     login: Option<(Login, Option<Duration>)>,
 }
 
@@ -45,10 +45,10 @@ struct Sent {
     at_most: Duration,
 }
 
-/// A request as it goes to the socket, with its length before it.
+/// Encodes a request as a length-prefixed frame.
 ///
 /// # Errors
-/// A field that its version does not have.
+/// Fails if the request sets a field that `version` does not have.
 pub fn frame_of<Q: Request>(
     version: i16,
     correlation: i32,
@@ -71,10 +71,10 @@ pub fn frame_of<Q: Request>(
 }
 
 impl<S: Stream> Connection<S> {
-    /// Connects, and asks which versions the broker has.
+    /// Connects, negotiates API versions, and authenticates if configured.
     ///
     /// # Errors
-    /// Nobody there, or nobody who speaks Kafka's protocol.
+    /// Fails if the address is unreachable, the peer is not a Kafka broker, or TLS or authentication fails.
     pub async fn open<R: Runtime<Stream = S>>(
         runtime: &R,
         addr: &Address,
@@ -109,7 +109,7 @@ impl<S: Stream> Connection<S> {
             sent: VecDeque::new(),
             login: None,
         };
-        // Version 0 is answered by every broker there is.
+        // Every broker supports ApiVersions version 0.
         let versions = connection.call(0, &ApiVersionsRequest::default()).await;
         let versions = versions.map_err(|error| connection.is_it_kafka(error))?;
         let row = |row: &kafka_protocol::messages::api_versions_response::ApiVersion| {
@@ -124,16 +124,16 @@ impl<S: Stream> Connection<S> {
 
     async fn enter(&mut self, login: Login, now: Duration) -> Result<(), Error> {
         let lifetime = self.log_in(&login).await?;
-        // Some time before the end, as Java's clients do.
+        // Re-authenticate before the session expires, as the Java client does.
         let due = lifetime.map(|lifetime| now + lifetime.mul_f64(0.85));
         self.login = Some((login, due));
         Ok(())
     }
 
-    /// Logs in again if the session's time is nearly up. No answer may be due.
+    /// Re-authenticates if the SASL session is about to expire and no request is in flight.
     ///
     /// # Errors
-    /// As of [`Connection::call`], and the broker lets its client in no more.
+    /// Fails like [`Connection::call`], or if authentication is rejected.
     pub async fn keep_in(&mut self, now: Duration) -> Result<(), Error> {
         let is_due = |(_, due): &(_, Option<Duration>)| due.is_some_and(|due| now >= due);
         match self
@@ -145,10 +145,10 @@ impl<S: Stream> Connection<S> {
         }
     }
 
-    /// Who closes a connection at the first request, or answers it with something else, is another server.
+    /// Maps a closed connection or a malformed response to the first request to [`Error::NotKafka`].
     fn is_it_kafka(&self, error: Error) -> Error {
         let why = match &error {
-            Error::Broken { .. } => "the connection was closed at the first request".to_owned(),
+            Error::Broken { .. } => "the connection was closed after the first request".to_owned(),
             Error::Malformed { why, .. } => why.clone(),
             _ => return error,
         };
@@ -158,7 +158,7 @@ impl<S: Stream> Connection<S> {
         }
     }
 
-    /// The socket and what encrypts it, for who goes on by hand. No answer may be due.
+    /// Returns the socket and TLS state for raw use. No request may be in flight.
     pub fn into_parts(self) -> (S, Option<rustls::ClientConnection>) {
         match self.stream {
             Transport::Plain(stream) => (stream, None),
@@ -166,12 +166,12 @@ impl<S: Stream> Connection<S> {
         }
     }
 
-    /// To whom.
+    /// Returns the broker's address.
     pub fn addr(&self) -> &Address {
         &self.addr
     }
 
-    /// Whether the broker has that version of an API.
+    /// Returns whether the broker supports this version of an API.
     pub fn speaks(&self, api_key: i16, version: i16) -> bool {
         let mut served = self.served.iter();
         served.any(|(key, least, greatest)| {
@@ -179,10 +179,10 @@ impl<S: Stream> Connection<S> {
         })
     }
 
-    /// The greatest version of a request that both sides have, up to `highest`.
+    /// Returns the highest version of a request that both sides support, up to `highest`.
     ///
     /// # Errors
-    /// There is none.
+    /// Fails if there is no common version.
     pub fn version<Q: Request>(&self, highest: i16) -> Result<i16, Error> {
         let row = self.served.iter().find(|(key, ..)| *key == Q::KEY);
         let version = row.and_then(|(_, least, greatest)| {
@@ -195,11 +195,11 @@ impl<S: Stream> Connection<S> {
         })
     }
 
-    /// Sends a request. Its answer is taken by [`Connection::receive`], after those of earlier ones;
-    /// `waits` is how long the broker is asked to wait before it.
+    /// Sends a request. [`Connection::receive`] returns the responses in request order. `waits` is how long the broker
+    /// may hold the request, and extends its timeout.
     ///
     /// # Errors
-    /// The connection is of no use any more.
+    /// After an error the connection must not be used again.
     pub async fn send<Q: Request>(
         &mut self,
         version: i16,
@@ -210,7 +210,7 @@ impl<S: Stream> Connection<S> {
         let frame = frame_of(version, self.correlation, &self.client_id, request);
         let frame = frame.map_err(|why| {
             let api = api_name(Q::KEY);
-            Error::Usage(format!("{api} {version} cannot carry that: {why}"))
+            Error::Usage(format!("cannot encode {api} version {version}: {why}"))
         })?;
         let at_most = self.answer_max + waits;
         let sent = self.stream.send(&frame, at_most).await;
@@ -223,18 +223,18 @@ impl<S: Stream> Connection<S> {
         Ok(())
     }
 
-    /// The request that was sent last has no answer.
+    /// Marks the last request sent as having no response, as with `acks=0`.
     pub(crate) fn expect_no_answer(&mut self) {
         self.sent.pop_back();
     }
 
-    /// Waits for the next answer, which has to be that of a `Q`.
+    /// Waits for the next response, which must belong to a request of type `Q`.
     ///
     /// # Errors
-    /// The connection is of no use any more.
+    /// After an error the connection must not be used again.
     pub async fn receive<Q: Request>(&mut self) -> Result<Q::Response, Error> {
         let sent = self.sent.pop_front();
-        let sent = sent.expect("an answer is waited for after its request was sent");
+        let sent = sent.expect("receive() requires a request in flight");
         let frame = self.frame(sent.at_most).await?;
         let malformed = |why: String| Error::Malformed {
             addr: self.addr.clone(),
@@ -243,15 +243,15 @@ impl<S: Stream> Connection<S> {
         // The only place where the client decodes a response.
         match response::decode::<Q>(sent.version, &frame) {
             Ok((correlation_id, response)) if correlation_id == sent.correlation => Ok(response),
-            Ok(_) => Err(malformed("it belongs to another request".to_owned())),
+            Ok(_) => Err(malformed("correlation ID mismatch".to_owned())),
             Err(error) => Err(malformed(error.to_string())),
         }
     }
 
-    /// Sends and waits.
+    /// Sends a request and waits for its response.
     ///
     /// # Errors
-    /// As of both.
+    /// Fails like [`Connection::send`] and [`Connection::receive`].
     pub async fn call<Q: Request>(
         &mut self,
         version: i16,
@@ -277,16 +277,16 @@ impl<S: Stream> Connection<S> {
         let announced = announced.ok_or_else(|| Error::Malformed {
             addr: self.addr.clone(),
             why: match length {
-                // An alert of TLS.
+                // A TLS alert record.
                 [0x15, 0x03, ..] => {
-                    "it wants TLS: -X security.protocol=SSL, or SASL_SSL".to_owned()
+                    "the listener requires TLS; use -X security.protocol=SSL or SASL_SSL".to_owned()
                 }
-                _ => format!("it begins with {:?}", String::from_utf8_lossy(&length)),
+                _ => format!("invalid frame length; the response begins with {:?}", String::from_utf8_lossy(&length)),
             },
         })?;
         let spare = std::mem::take(&mut self.spare);
         if (LARGE_BYTES..=STEP_BYTES).contains(&announced) {
-            // New memory costs more than receiving into it: the kernel clears it page by page.
+            // Reuse the buffer: fresh memory costs more than the receive itself, because the kernel zeroes each page.
             let free = spare.try_into_mut().ok().filter(|it| it.len() >= announced);
             let mut buffer =
                 free.unwrap_or_else(|| BytesMut::zeroed(announced.next_multiple_of(LARGE_BYTES)));

@@ -1,4 +1,4 @@
-//! Reading partitions from given offsets on. All leaders are asked at once, and answered in turn.
+//! A consumer for manually assigned partitions. It sends fetches to all leaders before reading any response.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::{Client, Error, Runtime, When};
 
 const OFFSET_OUT_OF_RANGE: i16 = 1;
 
-/// What one answer may bring, and of it one partition.
+/// The fetch size limits per response and per partition.
 const ANSWER_BYTES: i32 = 16 << 20;
 const PARTITION_BYTES: i32 = 1 << 20;
 
@@ -26,43 +26,44 @@ const PARTITION_BYTES: i32 = 1 << 20;
 /// again. Compression lets a small response hold gigabytes.
 const POLL_BYTES_MAX: usize = 64 << 20;
 
-/// Where to begin when the offset that is wanted is not there.
+/// The position to reset to when the fetch offset is out of range.
 pub type Start = When;
 
-/// A place in a partition.
+/// A topic name and partition index.
 pub type Position = (Arc<str>, i32);
 
-/// What came of one partition.
+/// The records fetched from one partition.
 #[derive(Debug, Clone)]
 pub struct Fetched {
     /// The topic.
     pub topic: Arc<str>,
     /// The partition.
     pub partition: i32,
-    /// In order, from where the last ones ended.
+    /// The records in offset order, continuing from the previous poll.
     pub records: Vec<Record>,
-    /// The offset to go on from: past transactions that were given up, and their ends.
+    /// The next offset to fetch, past any aborted batches and transaction markers.
     pub next_offset: i64,
-    /// The end of what may be read now.
+    /// The last stable offset, or the high watermark with `read_uncommitted`.
     pub end_offset: i64,
 }
 
-/// Reads the partitions that it is given. Like Kafka's clients it leaves out what was aborted, unless
-/// [`Config::reads_uncommitted`](crate::Config::reads_uncommitted).
+/// A consumer for manually assigned partitions. It skips aborted transactions unless
+/// [`Config::reads_uncommitted`](crate::Config::reads_uncommitted) is set.
 pub struct Consumer<R: Runtime> {
     client: Client<R>,
     positions: BTreeMap<Position, i64>,
-    /// Where to go on when an offset is not there (any more); `None` makes it an error.
+    /// The position to reset to when an offset is out of range. With `None`, that is an error.
     pub reset: Option<Start>,
-    /// Those that were served last come last.
+    /// A counter that rotates the partition order between fetches, for fairness.
     turn: usize,
-    /// Some partition has had no leader since then. The others are read, but not for ever without it.
+    /// When a partition first became unavailable. The others are still read, until the client's timeout makes it an
+    /// error.
     unserved_since: Option<Duration>,
     workspace: Workspace,
 }
 
 impl<R: Runtime> Consumer<R> {
-    /// One that reads nothing yet.
+    /// Creates a consumer with no assigned partitions.
     pub fn new(client: Client<R>) -> Self {
         Self {
             client,
@@ -74,36 +75,36 @@ impl<R: Runtime> Consumer<R> {
         }
     }
 
-    /// The client, for questions.
+    /// Returns the underlying client.
     pub fn client(&mut self) -> &mut Client<R> {
         &mut self.client
     }
 
-    /// Reads a partition from that offset on.
+    /// Assigns a partition, starting at `offset`.
     pub fn assign(&mut self, topic: &Arc<str>, partition: i32, offset: i64) {
         self.positions
             .insert((Arc::clone(topic), partition), offset);
     }
 
-    /// Reads a partition no more.
+    /// Unassigns a partition.
     pub fn drop_partition(&mut self, topic: &Arc<str>, partition: i32) {
         self.positions.remove(&(Arc::clone(topic), partition));
     }
 
-    /// Reads nothing any more.
+    /// Unassigns all partitions.
     pub fn clear(&mut self) {
         self.positions.clear();
     }
 
-    /// What is read, and the offset of each partition's next record.
+    /// Returns the assigned partitions with the next offset of each.
     pub fn positions(&self) -> &BTreeMap<Position, i64> {
         &self.positions
     }
 
-    /// Waits for records for at most that long, and gives all that came.
+    /// Waits up to `wait` for records and returns those that were fetched.
     ///
     /// # Errors
-    /// An offset that is not there, records that cannot be read, or nobody who has them.
+    /// Fails if an offset is out of range, records cannot be decoded, or a partition stays unavailable.
     pub async fn poll(&mut self, wait: Duration) -> Result<Vec<Fetched>, Error> {
         if self.positions.is_empty() {
             self.client.runtime.sleep(wait).await;
@@ -142,7 +143,8 @@ impl<R: Runtime> Consumer<R> {
             let fetched = self.taken(place, answer, &mut bytes_left)?;
             all.extend(fetched);
         }
-        // Only now: had one failed, the records of the others would have been passed over.
+        // Advance positions last: after an error in one partition, the records of the others would otherwise be
+        // skipped.
         let read = all.iter().map(|one: &Fetched| {
             let place = (Arc::clone(&one.topic), one.partition);
             (place, one.next_offset)
@@ -151,11 +153,11 @@ impl<R: Runtime> Consumer<R> {
         Ok(all)
     }
 
-    /// The Unix time in ms of the first record at or after each of these places, as far as there is one that comes
-    /// in time. Nothing is assigned afterwards.
+    /// Returns the timestamp in Unix milliseconds of the first record at or after each offset. Partitions that return
+    /// no record within `at_most` are omitted. Clears the assignment.
     ///
     /// # Errors
-    /// As [`Consumer::poll`].
+    /// Fails like [`Consumer::poll`].
     pub async fn times_of(
         &mut self,
         places: &BTreeMap<Position, i64>,
@@ -224,13 +226,13 @@ impl<R: Runtime> Consumer<R> {
     }
 }
 
-/// Of each leader, what is asked of it.
+/// The topics to fetch, by leader ID.
 type Asked = BTreeMap<i32, Vec<FetchTopic>>;
 
 type Answer = (Arc<str>, PartitionData);
 
-/// Sends one request to each leader, then takes the answers: the wait is over for all of them at once. What
-/// came, and why others were not served, if some were.
+/// Sends one fetch to each leader and then reads the responses, so that the waits overlap. Returns the partition data,
+/// and an error if some partitions could not be fetched.
 async fn fetch<R: Runtime>(
     client: &mut Client<R>,
     positions: &BTreeMap<Position, i64>,
@@ -268,7 +270,7 @@ async fn fetch<R: Runtime>(
                     format!("reading {name}-{}", partition.partition_index)
                 });
                 match checked {
-                    // Who leads it has changed: it is asked for again, and nothing is lost.
+                    // The leader has changed. The position stays, so the next fetch retries the partition.
                     Err(error) if error.is_retriable() => moved = Err(error),
                     _ => answers.push((Arc::clone(&name), partition)),
                 }
@@ -286,7 +288,8 @@ async fn fetch<R: Runtime>(
     Ok((answers, unserved))
 }
 
-/// What is asked of whom, and the first partition that nobody leads now: others are read meanwhile.
+/// Groups the partitions by leader. Also returns the error of the first partition without a leader; the others are
+/// still fetched.
 async fn ask_whom<R: Runtime>(
     client: &mut Client<R>,
     positions: &BTreeMap<Position, i64>,
@@ -321,7 +324,7 @@ async fn ask_whom<R: Runtime>(
     Ok((asked, without))
 }
 
-/// One partition's records, as far as they have been read.
+/// The records decoded so far for one partition.
 struct Reading {
     records: Vec<Record>,
     next_offset: i64,
@@ -335,7 +338,7 @@ impl Reading {
         for batch in batches(bytes) {
             let BatchRange { header, range } = match batch {
                 Ok(batch) => batch,
-                // An answer may end in the middle of a batch.
+                // A fetch response may end with a partial batch.
                 Err(RecordError::Truncated { .. }) => break,
                 Err(error) => return Err(error),
             };
@@ -421,10 +424,10 @@ impl Reading {
     }
 }
 
-/// Transactions that were given up, as the broker names them: whose, and from which offset on. Each ends
-/// with a control batch of its producer.
+/// Tracks the aborted transactions listed in a fetch response. Each extends from its first offset to its producer's
+/// next control batch.
 struct Aborted {
-    /// By their first offsets, the last one first.
+    /// Aborted transactions not yet reached, in descending order of first offset.
     begin: Vec<AbortedTransaction>,
     open: BTreeSet<i64>,
 }
@@ -438,7 +441,7 @@ impl Aborted {
         }
     }
 
-    /// Whether the next batch is of one of them.
+    /// Returns whether the next batch belongs to an aborted transaction.
     fn has(&mut self, header: &BatchHeader) -> bool {
         while let Some(next) = self.begin.last() {
             if next.first_offset > header.last_offset() {
@@ -448,7 +451,7 @@ impl Aborted {
             self.begin.pop();
         }
         if header.attributes.is_control() {
-            // A commit ends none of these.
+            // For a commit marker the producer is not in the set, so nothing is removed.
             return self.open.remove(&header.producer_id);
         }
         header.attributes.is_transactional() && self.open.contains(&header.producer_id)

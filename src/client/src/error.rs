@@ -1,4 +1,4 @@
-//! What can go wrong between a client and its cluster.
+//! Client errors.
 
 use std::fmt;
 use std::io;
@@ -9,107 +9,107 @@ use tailwater_record::RecordError;
 
 use crate::Address;
 
-/// Why a call failed.
+/// An error from a client call.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Nobody answers there.
-    #[error("no broker answers at {addr}: {reason}")]
+    /// The connection could not be established.
+    #[error("cannot connect to broker at {addr}: {reason}")]
     Unreachable {
-        /// Where.
+        /// The broker's address.
         addr: Address,
-        /// The system's answer.
+        /// The underlying I/O error.
         reason: io::Error,
     },
-    /// Somebody answers there, but cannot be talked to in secret.
+    /// The TLS handshake failed.
     #[error("cannot establish an encrypted connection to {addr}: {reason}")]
     NotEncrypted {
-        /// Where.
+        /// The broker's address.
         addr: Address,
-        /// What went wrong.
+        /// The underlying TLS or I/O error.
         reason: io::Error,
     },
-    /// The cluster answers, but where it says that a broker is nobody does.
+    /// The bootstrap broker is reachable, but a broker's advertised address is not.
     #[error(
-        "{bootstrap} answers, and says that broker {node} is at {addr}, which cannot be reached from here: {reason}"
+        "{bootstrap} advertises broker {node} at {addr}, which is unreachable: {reason}"
     )]
     Misdirected {
-        /// Who answered.
+        /// The bootstrap broker's address.
         bootstrap: Address,
-        /// The broker.
+        /// The ID of the unreachable broker.
         node: i32,
-        /// Where it is said to be.
+        /// The advertised address.
         addr: Address,
-        /// The system's answer.
+        /// The underlying I/O error.
         reason: io::Error,
     },
-    /// Whatever answers there is no broker, or wants encryption.
-    #[error("{addr} does not speak Kafka's protocol in the clear: {why}")]
+    /// The peer is not a Kafka broker, or requires TLS.
+    #[error("{addr} is not a plaintext Kafka listener: {why}")]
     NotKafka {
-        /// Where.
+        /// The peer's address.
         addr: Address,
-        /// What came instead.
+        /// A description of what the peer did instead.
         why: String,
     },
-    /// The connection broke.
-    #[error("the connection to {addr} broke: {reason}")]
+    /// The connection was lost.
+    #[error("connection to {addr} was lost: {reason}")]
     Broken {
-        /// To whom.
+        /// The broker's address.
         addr: Address,
-        /// The system's answer.
+        /// The underlying I/O error.
         reason: io::Error,
     },
-    /// No answer in time.
-    #[error("{addr} has not answered within {after:?}")]
+    /// The request timed out.
+    #[error("request to {addr} timed out after {after:?}")]
     TimedOut {
-        /// Who.
+        /// The broker's address.
         addr: Address,
-        /// For how long it was waited.
+        /// The timeout that elapsed.
         after: Duration,
     },
-    /// No version of the API that both sides speak.
-    #[error("{addr} has no version of {api} that this client speaks")]
+    /// The client and the broker have no version of an API in common.
+    #[error("{addr} and this client have no version of {api} in common")]
     Unsupported {
-        /// Who.
+        /// The broker's address.
         addr: Address,
-        /// The API.
+        /// The API name.
         api: String,
     },
-    /// An answer that cannot be what was asked for.
-    #[error("an answer of {addr} cannot be read: {why}")]
+    /// The response is malformed or does not match the request.
+    #[error("invalid response from {addr}: {why}")]
     Malformed {
-        /// Who.
+        /// The broker's address.
         addr: Address,
-        /// What is wrong.
+        /// A description of the defect.
         why: String,
     },
-    /// The cluster answers with an error.
+    /// The broker returned an error code.
     #[error("{0}")]
     Refused(Refusal),
-    /// Records that cannot be read.
+    /// Fetched records could not be decoded.
     #[error("{topic}-{partition} at offset {offset}: {error}")]
     Records {
         /// The topic.
         topic: String,
         /// The partition.
         partition: i32,
-        /// From here on.
+        /// The first offset that could not be read.
         offset: i64,
-        /// What is wrong.
+        /// The decoding error.
         error: RecordError,
     },
-    /// A mistake of the caller.
+    /// The caller passed invalid arguments.
     #[error("{0}")]
     Usage(String),
 }
 
-/// An error that a broker answered with.
+/// An error code returned by a broker, with its context.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refusal {
-    /// What was to be done.
+    /// The operation that failed.
     pub what: String,
-    /// Kafka's code.
+    /// The Kafka error code.
     pub code: i16,
-    /// The broker's own words, if it has any.
+    /// The broker's error message, if any.
     pub message: Option<String>,
 }
 
@@ -123,7 +123,7 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// Kafka's name of an error code, as in `UNKNOWN_TOPIC_OR_PARTITION`.
+/// Returns Kafka's name for an error code, such as `UNKNOWN_TOPIC_OR_PARTITION`.
 #[must_use]
 pub fn code_name(code: i16) -> String {
     let Some(error) = ResponseError::try_from_code(code) else {
@@ -143,10 +143,10 @@ pub fn code_name(code: i16) -> String {
 }
 
 impl Error {
-    /// Nothing if the code says that all is well.
+    /// Converts a Kafka error code into a result.
     ///
     /// # Errors
-    /// The refusal of `what`, with the broker's `message`.
+    /// Fails if `code` is not 0. The error names the operation `what` and includes the broker's `message`.
     pub fn check(
         code: i16,
         message: Option<&str>,
@@ -162,7 +162,7 @@ impl Error {
         }
     }
 
-    /// Kafka's code, if a broker answered with one.
+    /// Returns the Kafka error code, if a broker returned one.
     #[must_use]
     pub fn code(&self) -> Option<i16> {
         match self {
@@ -171,7 +171,7 @@ impl Error {
         }
     }
 
-    /// Whether the same call may succeed later, or at another broker.
+    /// Returns whether the same call may succeed later or on another broker.
     #[must_use]
     pub fn is_retriable(&self) -> bool {
         match self {
@@ -189,7 +189,7 @@ impl Error {
         }
     }
 
-    /// Whether nobody answered at all, or not in time.
+    /// Returns whether the error is a connection failure or a timeout.
     #[must_use]
     pub fn is_silence(&self) -> bool {
         matches!(

@@ -1,4 +1,4 @@
-//! Consumer groups from outside: which there are, who is in them, what they have committed.
+//! Admin operations for consumer groups: listing, describing, deleting, and committed offsets.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,78 +16,78 @@ use tailwater_wire::skim::response::decode_assignment;
 use crate::client::{text, topic_name};
 use crate::{Client, Error, Runtime, When};
 
-/// Kafka's code for a group of the other protocol, and for one that is not there.
+/// The error code for a group that does not exist or uses the other group protocol.
 const GROUP_ID_NOT_FOUND: i16 = 69;
 
-/// A group, as it is listed.
+/// One entry of a group listing.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Listed {
-    /// Its name.
+    /// The group ID.
     pub group: String,
-    /// `Stable`, `Empty` and so on; empty from old brokers.
+    /// The group state, such as `Stable` or `Empty`. An empty string from old brokers.
     pub state: String,
-    /// `classic` or `consumer`; empty from old brokers.
+    /// The group type, `classic` or `consumer`. An empty string from old brokers.
     pub kind: String,
 }
 
 /// A group and its members.
 #[derive(Debug, Clone)]
 pub struct Group {
-    /// Its name.
+    /// The group ID.
     pub group: String,
-    /// `Stable`, `Empty` and so on.
+    /// The group state, such as `Stable` or `Empty`.
     pub state: String,
-    /// How partitions are given out.
+    /// The name of the partition assignor.
     pub assignor: String,
-    /// Who is in it.
+    /// The members.
     pub members: Vec<GroupMember>,
 }
 
 /// A member of a group.
 #[derive(Debug, Clone)]
 pub struct GroupMember {
-    /// Its id.
+    /// The member ID.
     pub id: String,
-    /// The client's name for itself.
+    /// The client ID.
     pub client_id: String,
-    /// Its machine.
+    /// The client's host.
     pub host: String,
-    /// Its partitions.
+    /// The assigned partitions.
     pub assigned: Vec<(Arc<str>, i32)>,
 }
 
-/// Committed offsets by their partitions.
+/// Committed offsets by topic and partition.
 pub type Committed = BTreeMap<(Arc<str>, i32), i64>;
 
-/// A committed offset, with what was committed beside it.
+/// A committed offset with its leader epoch and metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Commit {
-    /// The offset that the group goes on from.
+    /// The next offset that the group will consume.
     pub offset: i64,
-    /// The leader epoch of the record before; -1 if it is not known.
+    /// The leader epoch of the last consumed record, or -1 if unknown.
     pub leader_epoch: i32,
-    /// The group's own note.
+    /// The application's commit metadata.
     pub metadata: Option<Arc<str>>,
 }
 
-/// How far a group is in a partition.
+/// A group's committed offset in a partition, and the partition's end offset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lag {
-    /// The offset that it goes on from.
+    /// The committed offset.
     pub committed: i64,
-    /// The offset of the next record.
+    /// The partition's end offset.
     pub end: i64,
 }
 
 impl Lag {
-    /// Offsets between both, and about so many records.
+    /// Returns the lag in offsets, which approximates the number of unconsumed records.
     #[must_use]
     pub fn offsets(self) -> i64 {
         self.end.saturating_sub(self.committed).max(0)
     }
 }
 
-/// The partitions of an assignment, as members of the classic protocol have it.
+/// Decodes the partitions of a classic-protocol member assignment.
 pub(crate) fn assigned(bytes: &Bytes) -> Vec<(Arc<str>, i32)> {
     let assignment = decode_assignment(bytes).unwrap_or_default();
     let topics = assignment.assigned_partitions.into_iter();
@@ -102,10 +102,10 @@ fn partitions_of(topic: &str, indexes: Vec<i32>) -> Vec<(Arc<str>, i32)> {
 }
 
 impl<R: Runtime> Client<R> {
-    /// The groups of all coordinators, by their names.
+    /// Lists the groups of all coordinators, sorted by group ID.
     ///
     /// # Errors
-    /// A broker does not answer.
+    /// Fails if a broker does not respond.
     pub async fn list_groups(&mut self) -> Result<Vec<Listed>, Error> {
         self.retry(async |client| client.list_groups_once().await)
             .await
@@ -119,7 +119,7 @@ impl<R: Runtime> Client<R> {
                 .ask_node(node, 5, |_| ListGroupsRequest::default())
                 .await?;
             Error::check(answer.error_code, None, || {
-                format!("groups of broker {node}")
+                format!("listing groups of broker {node}")
             })?;
             all.extend(answer.groups.into_iter().map(|group| Listed {
                 group: group.group_id.0.to_string(),
@@ -128,15 +128,15 @@ impl<R: Runtime> Client<R> {
             }));
         }
         all.sort_unstable();
-        // Brokers that are shards of one machine may each know all.
+        // Shards of one process that are advertised as separate brokers may each list every group.
         all.dedup();
         Ok(all)
     }
 
-    /// A group with its members, of either protocol.
+    /// Describes a group of either protocol.
     ///
     /// # Errors
-    /// It is not there.
+    /// Fails if the group does not exist.
     pub async fn describe_group(&mut self, group: &str) -> Result<Group, Error> {
         self.retry(async |client| match client.describe_newer(group).await {
             Err(error) if error.code() == Some(GROUP_ID_NOT_FOUND) => {
@@ -179,7 +179,7 @@ impl<R: Runtime> Client<R> {
         let request = |_| DescribeGroupsRequest::default().with_groups(ids.clone());
         let answer = self.ask_coordinator(group, 5, request).await?;
         let found = answer.groups.into_iter().next().unwrap_or_default();
-        // Older versions call a group dead that is not there.
+        // Older versions report a missing group as `Dead`.
         let code = match &*found.group_state {
             "Dead" => GROUP_ID_NOT_FOUND,
             _ => found.error_code,
@@ -199,10 +199,10 @@ impl<R: Runtime> Client<R> {
         })
     }
 
-    /// What a group has committed.
+    /// Returns a group's committed offsets.
     ///
     /// # Errors
-    /// Its coordinator does not tell.
+    /// Fails if the coordinator is unreachable or returns an error.
     pub async fn committed(&mut self, group: &str) -> Result<Committed, Error> {
         let commits = self.commits(group).await?.into_iter();
         Ok(commits
@@ -210,10 +210,10 @@ impl<R: Runtime> Client<R> {
             .collect())
     }
 
-    /// As [`Client::committed`], in full.
+    /// Like [`Client::committed`], but includes leader epochs and metadata.
     ///
     /// # Errors
-    /// As there.
+    /// Fails if the coordinator is unreachable or returns an error.
     pub async fn commits(
         &mut self,
         group: &str,
@@ -225,7 +225,7 @@ impl<R: Runtime> Client<R> {
                     .with_topics(None)
             };
             let answer = client.ask_coordinator(group, 7, request).await?;
-            let what = || format!("committed offsets of group {group}");
+            let what = || format!("fetching committed offsets of group {group}");
             Error::check(answer.error_code, None, what)?;
             let mut committed = BTreeMap::new();
             for topic in answer.topics {
@@ -248,10 +248,10 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// How far a group is, in each partition that it has committed an offset of.
+    /// Returns a group's lag in each partition for which it has a committed offset.
     ///
     /// # Errors
-    /// Its coordinator does not tell, or a partition's leader.
+    /// Fails if the request to the coordinator or to a partition leader fails.
     pub async fn lag(&mut self, group: &str) -> Result<BTreeMap<(Arc<str>, i32), Lag>, Error> {
         let committed = self.committed(group).await?;
         let places = committed.keys();
@@ -265,16 +265,16 @@ impl<R: Runtime> Client<R> {
             .collect())
     }
 
-    /// Commits for a group that has no members.
+    /// Commits offsets for a group that has no members.
     ///
     /// # Errors
-    /// It has some, or is not to be changed.
+    /// Fails if the group has members or the user is not authorized.
     pub async fn commit(&mut self, group: &str, offsets: &Committed) -> Result<(), Error> {
         self.retry(async |client| client.commit_as(group, "", -1, offsets).await)
             .await
     }
 
-    /// Commits as a member, or as nobody.
+    /// Commits offsets as `member`, or as a non-member if `member` is empty and `generation` is -1.
     pub(crate) async fn commit_as(
         &mut self,
         group: &str,
@@ -309,10 +309,10 @@ impl<R: Runtime> Client<R> {
         partitions.try_for_each(|partition| Error::check(partition.error_code, None, what))
     }
 
-    /// Deletes a group without members, with what it has committed.
+    /// Deletes an empty group and its committed offsets.
     ///
     /// # Errors
-    /// It has members, or is not there.
+    /// Fails if the group has members or does not exist.
     pub async fn delete_group(&mut self, group: &str) -> Result<(), Error> {
         self.retry(async |client| {
             let names = vec![GroupId(text(group))];

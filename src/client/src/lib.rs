@@ -1,14 +1,13 @@
-//! A client for any broker that speaks the Kafka protocol: [`Client`] asks and changes a cluster,
-//! [`Producer`] writes, [`Consumer`] reads partitions that it is given, [`Member`] those that its group
-//! gives it.
+//! A client for any Kafka-compatible broker. [`Client`] handles metadata and admin requests, [`Producer`] writes
+//! records, [`Consumer`] reads manually assigned partitions, and [`Member`] reads as part of a consumer group.
 //!
-//! Every call is a future over a [`Runtime`], which brings connections and a clock: on a thread of its own
-//! it is [`Thread`], whose futures are ready when they are first polled ([`block_on`]). Nothing here knows
-//! another runtime, spawns a task or keeps a lock: one client belongs to one user at a time.
+//! Every call is a future over a [`Runtime`], which provides connections and a clock. [`Thread`] is a blocking runtime
+//! whose futures complete on the first poll ([`block_on`]). The client does not depend on any other runtime, spawn
+//! tasks or take locks, and has one user at a time.
 //!
-//! Bytes in, bytes out: keys, values and headers are never looked at. Records, offsets and questions are
-//! tried again until [`Config::timeout`]. What changes topics is tried once: when a connection breaks nobody
-//! knows whether the change was made. Every failure is an [`Error`] that says which broker answered what.
+//! Keys, values and headers are opaque bytes. Produce, fetch, offset and metadata requests are retried until
+//! [`Config::timeout`]. Requests that modify topics are not retried, because their outcome is unknown after a lost
+//! connection. Every failure is an [`Error`] that identifies the broker or operation and the cause.
 
 #[cfg(feature = "shards")]
 mod on_shard;

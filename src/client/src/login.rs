@@ -1,4 +1,4 @@
-//! Logging in: SASL in Kafka's requests (KIP-43, KIP-152, KIP-368).
+//! SASL authentication over Kafka requests (KIP-43, KIP-152, KIP-368).
 
 use std::time::Duration;
 
@@ -9,28 +9,28 @@ use tailwater_security::{ClientExchange, Scram, client_first_bearer};
 use crate::client::text;
 use crate::{Connection, Error, Stream};
 
-/// Who a client is, and how it shows that.
+/// A SASL mechanism with its credentials.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Login {
-    /// By a password that never leaves this machine; `by_token` if it is a delegation token's.
+    /// SCRAM, which never sends the password. Also used for delegation tokens.
     Scram {
-        /// With these hashes.
+        /// The SCRAM hash function.
         mechanism: Scram,
-        /// The user's name, or the token's id.
+        /// The user name or token ID.
         user: String,
-        /// The password, or the token's hash in Base64.
+        /// The password, or the token's HMAC in Base64.
         password: Secret,
-        /// Whether it is a token.
+        /// Whether the credentials are a delegation token.
         by_token: bool,
     },
-    /// By a password that is sent as it is.
+    /// PLAIN, which sends the password unhashed.
     Plain {
-        /// The user's name.
+        /// The user name.
         user: String,
         /// The password.
         password: Secret,
     },
-    /// By a token of an identity provider.
+    /// OAUTHBEARER, with a token from an identity provider.
     OAuthBearer(Secret),
 }
 
@@ -45,7 +45,7 @@ impl Login {
 }
 
 impl<S: Stream> Connection<S> {
-    /// Logs in. For how long, if not for ever.
+    /// Authenticates. Returns the session lifetime, or `None` if it is unlimited.
     pub(crate) async fn log_in(&mut self, login: &Login) -> Result<Option<Duration>, Error> {
         let mechanism = login.mechanism();
         let request = SaslHandshakeRequest::default().with_mechanism(text(mechanism));
@@ -53,7 +53,7 @@ impl<S: Stream> Connection<S> {
         Error::check(offered.error_code, None, || {
             let offered: Vec<&str> = offered.mechanisms.iter().map(|name| &**name).collect();
             let offered = offered.join(", ");
-            format!("{} takes no {mechanism}; it offers {offered}", self.addr())
+            format!("{} does not support SASL mechanism {mechanism} (enabled: {offered})", self.addr())
         })?;
         match login {
             Login::Plain { user, password } => {
@@ -66,7 +66,7 @@ impl<S: Stream> Connection<S> {
                 if answer.is_empty() {
                     return Ok(lifetime);
                 }
-                // The server has said why; it waits for one byte, and refuses.
+                // The server sent an error challenge. It expects a single 0x01 byte and then fails the authentication.
                 Ok(self.say(vec![1]).await?.1)
             }
             Login::Scram {
@@ -81,7 +81,7 @@ impl<S: Stream> Connection<S> {
                 let (proof, exchange) = S::offload(prove).await;
                 let proof = proof.map_err(|why| self.odd(why))?;
                 let (last, lifetime) = self.say(proof.into_bytes()).await?;
-                // It has to know of the password, too.
+                // Verify the server signature, which proves that the server also knows the credentials.
                 exchange.finish(&last).map_err(|why| self.odd(why))?;
                 Ok(lifetime)
             }
@@ -91,7 +91,7 @@ impl<S: Stream> Connection<S> {
     fn odd(&self, why: impl std::fmt::Display) -> Error {
         Error::Malformed {
             addr: self.addr().clone(),
-            why: format!("the login: {why}"),
+            why: format!("SASL exchange failed: {why}"),
         }
     }
 

@@ -1,8 +1,7 @@
-//! A member of a consumer group: the group's coordinator says which partitions it reads.
+//! A consumer group member, which reads the partitions that its group assigns to it.
 //!
-//! It speaks the classic protocol, which every broker has, and gives partitions out in ranges when it leads.
-//! It tells the coordinator that it lives whenever it is polled, so a member that is polled less often than
-//! [`SESSION`] is taken for gone.
+//! It uses the classic protocol, which every broker supports, and the range assignor. Heartbeats are sent only during
+//! polls, so a member that is polled less often than [`SESSION`] is removed from the group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,12 +27,12 @@ use crate::consumer::{Consumer, Fetched, Start};
 use crate::groups::{Committed, assigned};
 use crate::{Client, Error, Runtime};
 
-/// After so long without a word a member is taken for gone.
+/// The session timeout.
 pub(crate) const SESSION: Duration = Duration::from_secs(45);
 const HEARTBEAT: Duration = Duration::from_secs(3);
-/// So often whoever leads the group looks whether its topics have more partitions.
+/// The interval at which the group leader checks for added partitions.
 const LOOK: Duration = Duration::from_secs(30);
-/// How long others have to join again.
+/// The rebalance timeout.
 const REBALANCE: Duration = Duration::from_secs(60);
 
 const ILLEGAL_GENERATION: i16 = 22;
@@ -41,31 +40,31 @@ const UNKNOWN_MEMBER_ID: i16 = 25;
 const REBALANCE_IN_PROGRESS: i16 = 27;
 const MEMBER_ID_REQUIRED: i16 = 79;
 
-/// The only protocol that it offers.
+/// The only supported assignor.
 const RANGE: &str = "range";
 
-/// A member that reads what its group gives it.
+/// A consumer that reads the partitions assigned to it by its group.
 pub struct Member<R: Runtime> {
     consumer: Consumer<R>,
     group: String,
     topics: Vec<Arc<str>>,
-    /// Where partitions begin that the group has committed nothing of.
+    /// The start position for partitions without a committed offset.
     start: Start,
     id: String,
     generation: i32,
     heard: Duration,
-    /// What the coordinator has of it.
+    /// The offsets known to be committed.
     committed: Committed,
-    /// Of whoever leads the group: how many partitions each topic had when they were given out.
+    /// On the group leader, each topic's partition count at the last assignment.
     given_out: BTreeMap<String, usize>,
     looked: Duration,
 }
 
 impl<R: Runtime> Member<R> {
-    /// Joins a group and waits for its partitions.
+    /// Joins a group and waits for an assignment.
     ///
     /// # Errors
-    /// The group is of another kind, or nobody coordinates it.
+    /// Fails if the group uses an incompatible protocol or has no available coordinator.
     pub async fn join(
         client: Client<R>,
         group: &str,
@@ -90,16 +89,15 @@ impl<R: Runtime> Member<R> {
         Ok(member)
     }
 
-    /// What it reads at the moment, and from where.
+    /// Returns the assigned partitions with the next offset of each.
     pub fn positions(&self) -> &BTreeMap<(Arc<str>, i32), i64> {
         self.consumer.positions()
     }
 
-    /// Waits for records for at most that long. When partitions are given out anew, what was read is
-    /// committed first.
+    /// Waits up to `wait` for records. Commits the current positions before a rebalance.
     ///
     /// # Errors
-    /// As [`Consumer::poll`].
+    /// Fails like [`Consumer::poll`].
     pub async fn poll(&mut self, wait: Duration) -> Result<Vec<Fetched>, Error> {
         let is_due = self.now() >= self.heard + HEARTBEAT;
         if is_due && (!self.is_wanted().await? || self.has_outgrown().await?) {
@@ -109,15 +107,15 @@ impl<R: Runtime> Member<R> {
         self.consumer.poll(wait.min(HEARTBEAT)).await
     }
 
-    /// Goes on from another offset of a partition that it reads.
+    /// Sets the next offset of an assigned partition.
     pub fn seek(&mut self, topic: &Arc<str>, partition: i32, offset: i64) {
         self.consumer.assign(topic, partition, offset);
     }
 
-    /// Commits all that was read. What others have taken over meanwhile is theirs to commit.
+    /// Commits the current positions. The commit is skipped if the group has rebalanced in the meantime.
     ///
     /// # Errors
-    /// The coordinator does not answer.
+    /// Fails if the coordinator does not respond.
     pub async fn commit(&mut self) -> Result<(), Error> {
         let positions = self.consumer.positions().iter();
         let news = positions.filter(|(place, offset)| self.committed.get(*place) != Some(*offset));
@@ -139,19 +137,19 @@ impl<R: Runtime> Member<R> {
         }
     }
 
-    /// Commits, and gives its partitions to the others at once.
+    /// Commits and leaves the group, which reassigns the partitions immediately.
     ///
     /// # Errors
-    /// The coordinator does not answer.
+    /// Fails if the coordinator does not respond.
     pub async fn leave(mut self) -> Result<(), Error> {
         self.commit().await?;
         self.abandon().await
     }
 
-    /// Gives its partitions to the others at once, who read again what was not committed.
+    /// Leaves the group without committing, so other members read the uncommitted records again.
     ///
     /// # Errors
-    /// The coordinator does not answer.
+    /// Fails if the coordinator does not respond.
     pub async fn abandon(mut self) -> Result<(), Error> {
         let (group, id) = (self.group.clone(), text(&self.id));
         let request = |version| {
@@ -172,7 +170,7 @@ impl<R: Runtime> Member<R> {
         self.consumer.client().runtime.now()
     }
 
-    /// Says that it lives. `false`: it has to join again.
+    /// Sends a heartbeat. Returns `false` if the member must rejoin.
     async fn is_wanted(&mut self) -> Result<bool, Error> {
         let (group, id, generation) = (self.group.clone(), text(&self.id), self.generation);
         let request = |_| {
@@ -185,7 +183,7 @@ impl<R: Runtime> Member<R> {
         let heard = client.retry(async |client| {
             let answer = client.ask_coordinator(&group, 3, request).await?;
             Error::check(answer.error_code, None, || {
-                format!("staying in group {group}")
+                format!("sending a heartbeat to group {group}")
             })
         });
         match heard.await {
@@ -198,7 +196,8 @@ impl<R: Runtime> Member<R> {
         }
     }
 
-    /// Whether a topic has more partitions than were given out. Only who leads the group knows.
+    /// Returns whether a topic's partition count has changed since the last assignment. Always `false` unless this
+    /// member is the leader.
     async fn has_outgrown(&mut self) -> Result<bool, Error> {
         let now = self.now();
         if self.given_out.is_empty() || now < self.looked + LOOK {
@@ -233,7 +232,7 @@ impl<R: Runtime> Member<R> {
         }
     }
 
-    /// Reads on where the group has stopped.
+    /// Assigns `partitions` to the consumer, starting at the group's committed offsets.
     async fn begin(&mut self, partitions: Vec<(Arc<str>, i32)>) -> Result<(), Error> {
         let client = self.consumer.client();
         let committed = client.committed(&self.group).await?;
@@ -315,7 +314,7 @@ impl<R: Runtime> Member<R> {
         Ok(assigned(&synced.assignment))
     }
 
-    /// Of each topic every member that wants it gets a run of partitions, as Kafka's RangeAssignor has it.
+    /// Assigns each subscriber a contiguous range of each topic's partitions, like Kafka's `RangeAssignor`.
     async fn give_out(
         &mut self,
         members: &[JoinGroupResponseMember],
@@ -358,7 +357,7 @@ impl<R: Runtime> Member<R> {
     }
 }
 
-/// Whether a member has to join again.
+/// Returns whether `error` requires the member to rejoin.
 fn is_over(error: &Error) -> bool {
     matches!(
         error.code(),
@@ -366,7 +365,7 @@ fn is_over(error: &Error) -> bool {
     )
 }
 
-/// The first get one more where they do not come out even.
+/// Splits the partitions into one range per member. The first members each get one extra if the division is uneven.
 fn ranges(partitions: usize, members: usize) -> impl Iterator<Item = std::ops::Range<usize>> {
     let (each, more) = (partitions / members.max(1), partitions % members.max(1));
     (0..members).scan(0, move |from, member| {
@@ -376,12 +375,12 @@ fn ranges(partitions: usize, members: usize) -> impl Iterator<Item = std::ops::R
     })
 }
 
-/// What members tell each other has its version before it.
+/// Encodes a consumer protocol message with its version prefix.
 fn versioned(message: &impl Encodable) -> Bytes {
     let mut bytes = BytesMut::new();
     bytes.put_i16(0);
     let encoded = message.encode(&mut bytes, 0);
-    encoded.expect("version 0 carries topics and partitions");
+    encoded.expect("version 0 can encode topics and partitions");
     bytes.freeze()
 }
 

@@ -1,4 +1,4 @@
-//! A shard as a runtime, real or simulated.
+//! A client runtime for real and simulated shards.
 
 use std::io;
 
@@ -9,7 +9,7 @@ use tailwater_shards::{Instant, aside, now, resolve, sleep, timeout};
 
 use crate::{Address, Runtime, Stream};
 
-/// The current shard.
+/// The runtime of the current shard.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct OnShard;
 

@@ -1,12 +1,12 @@
-//! Where a key's records go.
+//! Key-based partitioning.
 
-/// The partition of a key: murmur2, as Java's producers have it, so that all clients agree.
+/// Returns the partition for a key, using murmur2 like the Java producer's default partitioner.
 ///
 /// # Panics
-/// Without partitions.
+/// Panics if `partitions` is not positive.
 #[must_use]
 pub fn partition_of_key(key: &[u8], partitions: i32) -> i32 {
-    assert!(partitions > 0, "a topic has partitions");
+    assert!(partitions > 0, "partition count must be positive");
     (murmur2(key) & 0x7fff_ffff) as i32 % partitions
 }
 
@@ -38,7 +38,7 @@ mod tests {
 
     #[test]
     fn keys_go_where_java_s_producers_put_them() {
-        // Of Kafka's UtilsTest.testMurmur2.
+        // Test vectors from Kafka's `UtilsTest.testMurmur2`.
         for (key, hash) in [
             (&b"21"[..], -973_932_308),
             (b"foobar", -790_332_482),

@@ -1,8 +1,8 @@
-//! Writing: records are gathered into batches, one a partition, and sent to their leaders together.
+//! A producer that accumulates one batch per partition and sends the batches to their leaders together.
 //!
-//! [`Producer::send`] keeps a record until its batch is full, or until [`Producer::flush`]; both return when
-//! all that was sent is acknowledged as [`Acks`] promises. One batch a partition is on its way at a time, and
-//! is sent again as it was, so order is kept; an idempotent producer writes none twice.
+//! [`Producer::send`] buffers a record until a batch is full or [`Producer::flush`] is called. Both return once
+//! everything they sent is acknowledged according to [`Acks`]. Each partition has at most one batch in flight, which is
+//! retried unchanged, so order is preserved and an idempotent producer writes no duplicates.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,33 +18,33 @@ use crate::client::topic_name;
 use crate::records::Record;
 use crate::{Client, Error, Runtime, partition_of_key};
 
-/// Kafka's code for a batch that was written before.
+/// The error code for a batch that has already been written.
 const DUPLICATE_SEQUENCE_NUMBER: i16 = 46;
 
-/// What is gathered for all partitions together before it is sent.
+/// The number of bytes buffered across all partitions that triggers a flush.
 const GATHERED_BYTES_MAX: usize = 16 << 20;
 
-/// When a record counts as written.
+/// The producer's `acks` setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Acks {
-    /// When it was sent: nobody says whether it arrived.
+    /// `acks=0`: the broker sends no acknowledgement.
     None,
-    /// When the leader has it.
+    /// `acks=1`: the leader has written the record.
     Leader,
-    /// When all replicas in sync have it.
+    /// `acks=all`: all in-sync replicas have the record.
     All,
 }
 
-/// How a producer writes.
+/// The producer's configuration.
 #[derive(Debug, Clone)]
 pub struct ProducerConfig {
-    /// When a record counts as written.
+    /// The required acknowledgement.
     pub acks: Acks,
-    /// How batches are packed.
+    /// The batch compression.
     pub compression: Compression,
-    /// What a batch gathers, in bytes before it is packed. A larger record makes one of its own.
+    /// The maximum uncompressed batch size in bytes. A larger record gets its own batch.
     pub batch_bytes_max: usize,
-    /// Whether a repeated attempt writes nothing twice. Needs [`Acks::All`].
+    /// Whether to enable idempotence, so that retries write no duplicates. Requires [`Acks::All`].
     pub is_idempotent: bool,
 }
 
@@ -53,44 +53,44 @@ impl Default for ProducerConfig {
         Self {
             acks: Acks::All,
             compression: Compression::of(Codec::None),
-            // With its header below Kafka's default of `max.message.bytes`.
+            // With the batch header, this stays below Kafka's default `max.message.bytes`.
             batch_bytes_max: 1_000_000,
             is_idempotent: true,
         }
     }
 }
 
-/// A batch that counts as written.
+/// A batch that was acknowledged, or sent with `acks=0`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Delivered {
-    /// Where to.
+    /// The topic.
     pub topic: Arc<str>,
     /// The partition.
     pub partition: i32,
-    /// Of the batch's first record; -1 with [`Acks::None`].
+    /// The offset of the batch's first record, or -1 with [`Acks::None`].
     pub base_offset: i64,
-    /// How many records it has.
+    /// The number of records in the batch.
     pub records: u32,
 }
 
 type TopicPartition = (Arc<str>, i32);
 
-/// A producer, with a client of its own.
+/// A producer that owns its client.
 pub struct Producer<R: Runtime> {
     client: Client<R>,
     config: ProducerConfig,
-    /// Id and epoch, once it has one.
+    /// The producer ID and epoch, once assigned.
     identity: Option<(i64, i16)>,
-    /// Of each partition's next batch.
+    /// The base sequence number of each partition's next batch.
     sequences: BTreeMap<TopicPartition, i32>,
     gathered: BTreeMap<TopicPartition, BatchBuilder>,
     gathered_bytes: usize,
-    /// Where a topic's records without a key go, until their batch leaves.
+    /// Each topic's sticky partition for records without a key. Advances with every flush.
     keyless: BTreeMap<Arc<str>, i32>,
     workspace: Workspace,
 }
 
-/// A batch on its way.
+/// An encoded batch that has not been acknowledged yet.
 struct Batch {
     place: TopicPartition,
     bytes: Bytes,
@@ -98,7 +98,7 @@ struct Batch {
 }
 
 impl<R: Runtime> Producer<R> {
-    /// A producer that writes so.
+    /// Creates a producer.
     pub fn new(client: Client<R>, config: ProducerConfig) -> Self {
         Self {
             client,
@@ -112,16 +112,16 @@ impl<R: Runtime> Producer<R> {
         }
     }
 
-    /// The client, for questions.
+    /// Returns the underlying client.
     pub fn client(&mut self) -> &mut Client<R> {
         &mut self.client
     }
 
-    /// Puts a record into its partition's batch: the one named, the key's, or any. What was written because
-    /// a batch was full.
+    /// Buffers a record for the given partition, or else its key's partition, or else the sticky partition. Returns the
+    /// batches that were flushed because a buffer was full.
     ///
     /// # Errors
-    /// Something could not be written; what was gathered is gone.
+    /// Fails if the partition is invalid or a flush fails. A failed flush discards all buffered records.
     pub async fn send(
         &mut self,
         topic: &Arc<str>,
@@ -172,7 +172,7 @@ impl<R: Runtime> Producer<R> {
             return match (0..partitions).contains(&partition) {
                 true => Ok(partition),
                 false => Err(Error::Usage(format!(
-                    "{topic} has {partitions} partitions, and none is {partition}"
+                    "partition {partition} does not exist: {topic} has {partitions} partitions"
                 ))),
             };
         }
@@ -182,10 +182,10 @@ impl<R: Runtime> Producer<R> {
         })
     }
 
-    /// Writes all that was gathered.
+    /// Sends all buffered records and waits for their acknowledgement.
     ///
     /// # Errors
-    /// The first that could not be written. Others may have been; all of it is gone from here.
+    /// Returns the first error. Other batches may have been written, and all buffered records are discarded.
     pub async fn flush(&mut self) -> Result<Vec<Delivered>, Error> {
         if self.gathered.is_empty() {
             return Ok(Vec::new());
@@ -208,7 +208,7 @@ impl<R: Runtime> Producer<R> {
             .client
             .retry(async |client| write(client, config, &mut batches, &mut delivered).await);
         if let Err(error) = written.await {
-            // The numbers of what follows would have a gap.
+            // Get a new producer ID next time, because later sequence numbers would have a gap.
             self.identity = None;
             self.sequences.clear();
             return Err(error);
@@ -223,7 +223,7 @@ impl<R: Runtime> Producer<R> {
             let sequence = self.sequences.entry(place.clone()).or_default();
             batch = batch.producer(id, epoch, *sequence);
             let next = i64::from(*sequence) + i64::from(records);
-            // After the greatest comes 0.
+            // Sequence numbers wrap from `i32::MAX` to 0.
             *sequence = (next & i64::from(i32::MAX)) as i32;
         }
         Batch {
@@ -243,7 +243,7 @@ impl<R: Runtime> Producer<R> {
             .retry(async |client| {
                 let granted = client.ask(4, request).await?;
                 Error::check(granted.error_code, None, || {
-                    "getting a producer's id".to_owned()
+                    "initializing the producer ID".to_owned()
                 })?;
                 Ok((granted.producer_id.0, granted.producer_epoch))
             })
@@ -251,15 +251,15 @@ impl<R: Runtime> Producer<R> {
     }
 }
 
-/// Sends all batches to their leaders, then takes the answers: what is written goes from `batches` to
-/// `delivered`. The first error is returned once all have answered.
+/// Sends all batches to their leaders and then reads the responses. Acknowledged batches move from `batches` to
+/// `delivered`. Returns the first error after all leaders have responded.
 async fn write<R: Runtime>(
     client: &mut Client<R>,
     config: &ProducerConfig,
     batches: &mut Vec<Batch>,
     delivered: &mut Vec<Delivered>,
 ) -> Result<(), Error> {
-    // Who has no leader now must not hold up the others.
+    // A partition without a leader must not block the others.
     let mut first_error = Ok(());
     let mut of_leader: BTreeMap<i32, BTreeMap<Arc<str>, Vec<PartitionProduceData>>> =
         BTreeMap::new();
@@ -338,7 +338,7 @@ async fn send<R: Runtime>(
     Ok(())
 }
 
-/// The batch that an answer is about, if it was written now or before.
+/// Removes and returns the batch that a partition response acknowledges. A duplicate counts as acknowledged.
 fn take(
     batches: &mut Vec<Batch>,
     topic: &str,

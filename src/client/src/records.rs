@@ -1,33 +1,33 @@
-//! Records as users have them.
+//! Decoded records, as seen by users of the client.
 
 use bytes::Bytes;
 
-/// A header: a name, and bytes or nothing.
+/// A record header.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Header {
-    /// The name: UTF-8 by convention, which nobody checks.
+    /// The header key. UTF-8 by convention, but not validated.
     pub key: Bytes,
     /// The value; may be null.
     pub value: Option<Bytes>,
 }
 
-/// A record. Its bytes are its own.
+/// A record that owns its bytes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Record {
-    /// Where it is; of no meaning before it is written.
+    /// The record's offset. Ignored when producing.
     pub offset: i64,
-    /// Unix time in ms; -1 for none.
+    /// The timestamp in Unix milliseconds, or -1 if absent.
     pub timestamp: i64,
     /// The key; may be null.
     pub key: Option<Bytes>,
     /// The value; null is a tombstone.
     pub value: Option<Bytes>,
-    /// In order, names may repeat.
+    /// The headers in order. Keys may repeat.
     pub headers: Vec<Header>,
 }
 
 impl Record {
-    /// About what it takes in a batch.
+    /// Returns the estimated encoded size in bytes.
     pub(crate) fn bytes(&self) -> usize {
         const OVERHEAD: usize = 24;
         let len = |bytes: &Option<Bytes>| bytes.as_ref().map_or(0, Bytes::len);

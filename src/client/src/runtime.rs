@@ -1,4 +1,4 @@
-//! What a client needs of whatever it runs on.
+//! The I/O and clock traits that a runtime implements for the client.
 
 use std::future::Future;
 use std::io;
@@ -6,32 +6,31 @@ use std::time::Duration;
 
 use crate::Address;
 
-/// Connections and a clock.
+/// A provider of connections and a clock.
 pub trait Runtime {
     /// A connection to a broker.
     type Stream: Stream;
 
-    /// Connects within that time.
+    /// Connects to `to` within the timeout `at_most`.
     fn connect(
         &self,
         to: &Address,
         at_most: Duration,
     ) -> impl Future<Output = io::Result<Self::Stream>>;
 
-    /// Waits.
+    /// Sleeps for `pause`.
     fn sleep(&self, pause: Duration) -> impl Future<Output = ()>;
 
-    /// The time since some fixed moment; it never goes back.
+    /// Returns the monotonic time since an arbitrary fixed point.
     fn now(&self) -> Duration;
 }
 
-/// A stream of bytes in both directions. What takes longer than `at_most` ends with
-/// [`io::ErrorKind::TimedOut`].
+/// A bidirectional byte stream. An operation that takes longer than `at_most` fails with [`io::ErrorKind::TimedOut`].
 pub trait Stream {
     /// Sends all of `bytes`.
     fn send(&mut self, bytes: &[u8], at_most: Duration) -> impl Future<Output = io::Result<()>>;
 
-    /// Waits for some bytes and says how many came; zero when the peer has ended.
+    /// Waits for data and returns the number of bytes read, or 0 at end of stream.
     fn receive(
         &mut self,
         into: &mut [u8],

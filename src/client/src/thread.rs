@@ -1,8 +1,8 @@
-//! A thread of its own as a runtime: calls block it.
+//! A client runtime that uses blocking I/O on the calling thread.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "sockets and a clock of a thread that is no shard"
+    reason = "this runtime uses blocking sockets and the system clock outside of shards"
 )]
 
 use std::future::Future;
@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use crate::{Address, Runtime, Stream};
 
-/// The current thread, blocked by whatever takes time.
+/// A runtime that blocks the current thread.
 #[derive(Debug, Clone)]
 pub struct Thread {
     began: Instant,
@@ -28,15 +28,15 @@ impl Default for Thread {
     }
 }
 
-/// Runs a call of a client on [`Thread`].
+/// Runs a client call that uses the [`Thread`] runtime to completion.
 ///
 /// # Panics
-/// If the future waits for anything but its thread.
+/// Panics if the future returns `Pending`.
 pub fn block_on<F: Future>(future: F) -> F::Output {
     let mut cx = Context::from_waker(Waker::noop());
     match pin!(future).poll(&mut cx) {
         Poll::Ready(output) => output,
-        Poll::Pending => panic!("a blocking call is over when it returns"),
+        Poll::Pending => panic!("a future on the blocking runtime returned Pending"),
     }
 }
 
@@ -44,7 +44,7 @@ impl Runtime for Thread {
     type Stream = TcpStream;
 
     async fn connect(&self, to: &Address, at_most: Duration) -> io::Result<TcpStream> {
-        let mut last = io::Error::new(ErrorKind::NotFound, "the name has no address");
+        let mut last = io::Error::new(ErrorKind::NotFound, "host name resolved to no addresses");
         for addr in (to.host.as_str(), to.port).to_socket_addrs()? {
             match TcpStream::connect_timeout(&addr, at_most) {
                 Ok(stream) => {
@@ -66,10 +66,10 @@ impl Runtime for Thread {
     }
 }
 
-/// The kernel takes no timeout of zero.
+/// The minimum socket timeout, because zero is not a valid one.
 const TIMEOUT_MIN: Duration = Duration::from_millis(1);
 
-/// A socket's own timeout is told as if it could not have blocked.
+/// Maps `WouldBlock`, which is how a socket timeout is reported, to `TimedOut`.
 fn timed_out(error: io::Error) -> io::Error {
     match error.kind() {
         ErrorKind::WouldBlock => ErrorKind::TimedOut.into(),

@@ -9,15 +9,15 @@ use rustls::{ClientConfig, ClientConnection};
 
 use crate::Stream;
 
-/// What is received at once: the largest record and its header.
+/// The receive buffer size, which fits the largest TLS record with its header.
 const STEP_BYTES: usize = 17 << 10;
 
-/// A stream as a connection has it.
+/// The plaintext or TLS stream of a connection.
 #[derive(Debug)]
 pub(crate) enum Transport<S> {
-    /// As it is.
+    /// A plaintext stream.
     Plain(S),
-    /// Encrypted.
+    /// A TLS stream.
     Tls(Box<Tls<S>>),
 }
 
@@ -34,7 +34,7 @@ fn broken(error: rustls::Error) -> io::Error {
 }
 
 impl<S: Stream> Tls<S> {
-    /// Shakes hands with the server of that name.
+    /// Performs the TLS handshake with the server `host`.
     pub(crate) async fn open(
         stream: S,
         config: Arc<ClientConfig>,
@@ -58,7 +58,7 @@ impl<S: Stream> Tls<S> {
         Ok(tls)
     }
 
-    /// The stream and what encrypts it. All that was received has been taken in.
+    /// Returns the stream and the TLS state, which has already consumed all received bytes.
     pub(crate) fn into_parts(self) -> (S, Option<ClientConnection>) {
         (self.stream, Some(self.connection))
     }
@@ -74,14 +74,14 @@ impl<S: Stream> Tls<S> {
         }
     }
 
-    /// Receives something; zero when the peer has ended.
+    /// Reads from the stream into the TLS state. Returns the number of bytes read, or 0 at end of stream.
     async fn fill(&mut self, at_most: Duration) -> io::Result<usize> {
         let count = self.stream.receive(&mut self.received, at_most).await?;
         let mut rest = self.received.get(..count).unwrap_or_default();
         while !rest.is_empty() {
             self.connection.read_tls(&mut rest)?;
             if let Err(error) = self.connection.process_new_packets() {
-                // The server is told why, if it still listens.
+                // Send the TLS alert on a best-effort basis.
                 let _alert = self.flush(at_most).await;
                 return Err(broken(error));
             }
@@ -112,14 +112,14 @@ impl<S: Stream> Stream for Transport<S> {
         loop {
             match tls.connection.reader().read(into) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-                // An end without a farewell is one, too: frames say themselves whether they are whole.
+                // Treat a missing `close_notify` as end of stream. Length-prefixed frames reveal truncation anyway.
                 Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(0),
                 read => return read,
             }
             if tls.fill(at_most).await? == 0 {
                 return Ok(0);
             }
-            // Keys may have changed, which is answered.
+            // A TLS key update requires a reply.
             tls.flush(at_most).await?;
         }
     }

@@ -1,4 +1,4 @@
-//! Users: what they log in with, and tokens that stand for them.
+//! Admin operations for SCRAM credentials and delegation tokens.
 
 use kafka_protocol::messages::alter_user_scram_credentials_request::{
     ScramCredentialDeletion, ScramCredentialUpsertion,
@@ -14,35 +14,35 @@ use tailwater_security::{Scram, base64, random_bytes};
 use crate::client::text;
 use crate::{Client, Error, Runtime};
 
-/// A user's credential, without what it is made of.
+/// The description of a user's SCRAM credential, without its secrets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KnownCredential {
-    /// The user's name.
+    /// The user name.
     pub user: String,
-    /// The mechanism; none for one that this client does not know.
+    /// The mechanism, or `None` if this client does not know it.
     pub mechanism: Option<Scram>,
-    /// How often the password was hashed.
+    /// The iteration count.
     pub iterations: i32,
 }
 
-/// A delegation token as clients use it.
+/// A delegation token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DelegationToken {
-    /// Its id, which is the user's name in a login.
+    /// The token ID, used as the SCRAM user name.
     pub id: String,
-    /// Its HMAC in Base64, which is the password in a login.
+    /// The token's HMAC in Base64, used as the SCRAM password.
     pub hmac: Secret,
-    /// Whom it stands for.
+    /// The name of the principal that owns the token.
     pub owner: String,
-    /// When it ends unless it is renewed, and when in any case; Unix time in ms.
+    /// The expiry time and the maximum time to which it can be renewed, in Unix milliseconds.
     pub ends_ms: (i64, i64),
 }
 
 impl<R: Runtime> Client<R> {
-    /// The credentials of all users.
+    /// Lists the SCRAM credentials of all users.
     ///
     /// # Errors
-    /// They may not be seen.
+    /// Fails if the user is not authorized.
     pub async fn credentials(&mut self) -> Result<Vec<KnownCredential>, Error> {
         let request = |_| DescribeUserScramCredentialsRequest::default().with_users(None);
         let answer = self.ask_controller(0, request).await?;
@@ -61,10 +61,10 @@ impl<R: Runtime> Client<R> {
         Ok(all.collect())
     }
 
-    /// Gives a user a password, for these mechanisms. It is hashed here, and does not leave this machine.
+    /// Sets a user's password for the given SCRAM mechanisms. The password is hashed locally and never sent.
     ///
     /// # Errors
-    /// It may not be changed, or is refused.
+    /// Fails if the caller is not authorized or the credential is rejected.
     pub async fn set_password(
         &mut self,
         user: &str,
@@ -82,7 +82,7 @@ impl<R: Runtime> Client<R> {
                 .with_salt(salt.to_vec().into())
                 .with_salted_password(salted.into())
         };
-        // A request changes a user once.
+        // One request may alter a user only once.
         for scram in mechanisms {
             self.alter_credentials(user, Vec::new(), vec![upsertion(scram)])
                 .await?;
@@ -90,10 +90,10 @@ impl<R: Runtime> Client<R> {
         Ok(())
     }
 
-    /// Takes a user's credentials away.
+    /// Deletes a user's credentials for the given SCRAM mechanisms.
     ///
     /// # Errors
-    /// They may not be changed, or there are none.
+    /// Fails if the caller is not authorized or a credential does not exist.
     pub async fn forget_password(&mut self, user: &str, mechanisms: &[Scram]) -> Result<(), Error> {
         let deletion = |scram: &Scram| {
             ScramCredentialDeletion::default()
@@ -126,10 +126,10 @@ impl<R: Runtime> Client<R> {
         })
     }
 
-    /// Makes a token that stands for whoever is logged in; `renewers` may renew it, too.
+    /// Creates a delegation token owned by the authenticated user. `renewers` may also renew it.
     ///
     /// # Errors
-    /// The cluster has no tokens, or this user may have none.
+    /// Fails if delegation tokens are disabled or the user may not create one.
     pub async fn create_token(
         &mut self,
         renewers: &[String],
@@ -147,7 +147,7 @@ impl<R: Runtime> Client<R> {
                 .with_max_lifetime_ms(lifetime_ms.unwrap_or(-1))
         };
         let made = self.ask_controller(3, request).await?;
-        Error::check(made.error_code, None, || "making a token".to_owned())?;
+        Error::check(made.error_code, None, || "creating a delegation token".to_owned())?;
         Ok(DelegationToken {
             id: made.token_id.to_string(),
             hmac: Secret(base64(&made.hmac)),
@@ -156,10 +156,10 @@ impl<R: Runtime> Client<R> {
         })
     }
 
-    /// The tokens that may be seen.
+    /// Lists the delegation tokens that the user may describe.
     ///
     /// # Errors
-    /// The cluster has none, or none may be seen.
+    /// Fails if delegation tokens are disabled or the request is not allowed.
     pub async fn tokens(&mut self) -> Result<Vec<DelegationToken>, Error> {
         let request = |_| DescribeDelegationTokenRequest::default().with_owners(None);
         let answer = self.ask(3, request).await?;
@@ -175,22 +175,22 @@ impl<R: Runtime> Client<R> {
         Ok(answer.tokens.into_iter().map(token).collect())
     }
 
-    /// Ends a token now.
+    /// Expires a delegation token immediately.
     ///
     /// # Errors
-    /// There is none of that id, or it is somebody else's.
+    /// Fails if the token does not exist or belongs to another user.
     pub async fn end_token(&mut self, id: &str) -> Result<(), Error> {
         let request = |_| DescribeDelegationTokenRequest::default().with_owners(None);
         let all = self.ask(3, request).await?;
         Error::check(all.error_code, None, || "listing tokens".to_owned())?;
         let found = all.tokens.into_iter().find(|token| &*token.token_id == id);
-        let found = found.ok_or_else(|| Error::Usage(format!("there is no token {id}")))?;
+        let found = found.ok_or_else(|| Error::Usage(format!("delegation token {id} not found")))?;
         let request = |_| {
             ExpireDelegationTokenRequest::default()
                 .with_hmac(found.hmac.clone())
                 .with_expiry_time_period_ms(-1)
         };
         let ended = self.ask_controller(2, request).await?;
-        Error::check(ended.error_code, None, || format!("ending the token {id}"))
+        Error::check(ended.error_code, None, || format!("expiring delegation token {id}"))
     }
 }

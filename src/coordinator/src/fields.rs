@@ -1,35 +1,35 @@
-//! The primitives of Kafka's formats.
+//! Readers and writers for the primitive types of Kafka's coordinator record formats.
 
 use bytes::Bytes;
 use thiserror::Error;
 use uuid::Uuid;
 
-/// A record that cannot be read, though its kind is known.
+/// An error in decoding a coordinator record of a known type.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum RecordError {
-    /// It ends within a field.
-    #[error("a record ends {missing} bytes before its last field does")]
+    /// The record ends in the middle of a field.
+    #[error("record is truncated: {missing} bytes are missing from its last field")]
     Truncated {
-        /// How many bytes the field lacks.
+        /// The number of bytes missing from the field.
         missing: usize,
     },
-    /// A field says what it cannot say.
-    #[error("a record has {what} that makes no sense")]
+    /// A field has an invalid value.
+    #[error("record is malformed: invalid {what}")]
     Malformed {
-        /// What kind of field.
+        /// The kind of field.
         what: &'static str,
     },
-    /// The value is of a version that came later.
-    #[error("a value of version {version} under a key of version {key}")]
+    /// The value has an unsupported version.
+    #[error("unsupported record value version {version} for key version {key}")]
     Version {
-        /// The key's version, which says of what kind the record is.
+        /// The key's version, which identifies the record type.
         key: i16,
-        /// The value's.
+        /// The value's version.
         version: i16,
     },
 }
 
-/// Writes a key or value, beginning with its version.
+/// An encoder for a record key or value, which starts with its version.
 #[derive(Debug)]
 pub struct Writer {
     bytes: Vec<u8>,
@@ -43,7 +43,7 @@ impl Writer {
         Writer { bytes }
     }
 
-    /// Writes a part of a value.
+    /// Creates a writer without a version prefix, for a nested field.
     pub fn bare() -> Writer {
         Writer { bytes: Vec::new() }
     }
@@ -88,12 +88,12 @@ impl Writer {
         self.bytes.push(value as u8);
     }
 
-    /// A string of the old form. Longer ones than it can say never come: requests have the same
-    /// limit.
+    /// Writes a string with a 16-bit length. Panics at 32 KiB or more, which cannot happen because strings in requests
+    /// have the same limit.
     pub fn string(&mut self, text: &str) {
         assert!(
             text.len() <= i16::MAX as usize,
-            "a string of 32 KiB or more"
+            "string must be shorter than 32 KiB"
         );
         self.i16(text.len() as i16);
         self.raw(text.as_bytes());
@@ -111,7 +111,7 @@ impl Writer {
         self.raw(bytes);
     }
 
-    /// How many elements an array of the old form has.
+    /// Writes the length of a non-compact array.
     pub fn count(&mut self, count: usize) {
         self.i32(i32::try_from(count).unwrap_or(i32::MAX));
     }
@@ -133,7 +133,7 @@ impl Writer {
         self.raw(bytes);
     }
 
-    /// How many elements a compact array has, or how many bytes.
+    /// Writes the length of a compact array, string or byte sequence.
     pub fn compact_count(&mut self, count: usize) {
         self.uvarint(u32::try_from(count + 1).unwrap_or(u32::MAX));
     }
@@ -145,7 +145,7 @@ impl Writer {
         }
     }
 
-    /// Tagged fields: each with its tag, ascending.
+    /// Writes tagged fields, given as `(tag, bytes)` in ascending tag order.
     pub fn tags(&mut self, fields: &[(u32, &[u8])]) {
         self.uvarint(fields.len() as u32);
         for (tag, field) in fields {
@@ -156,7 +156,8 @@ impl Writer {
     }
 }
 
-/// Reads a key or value. What it gives shares nothing with the record.
+/// A decoder for a record key or value. Decoded strings and byte fields are copies, so they do not keep the record
+/// alive.
 #[derive(Debug)]
 pub struct Reader<'a> {
     left: &'a [u8],
@@ -179,7 +180,7 @@ impl<'a> Reader<'a> {
         Ok(head)
     }
 
-    /// How many bytes are left.
+    /// Returns the number of unread bytes.
     pub fn rest(&self) -> usize {
         self.left.len()
     }
@@ -219,18 +220,18 @@ impl<'a> Reader<'a> {
                 return Ok(value);
             }
         }
-        Err(RecordError::Malformed { what: "a varint" })
+        Err(RecordError::Malformed { what: "varint" })
     }
 
     fn text(&mut self, len: usize) -> Result<Box<str>, RecordError> {
         let text = std::str::from_utf8(self.take(len)?)
-            .map_err(|_| RecordError::Malformed { what: "a string" })?;
+            .map_err(|_| RecordError::Malformed { what: "string" })?;
         Ok(Box::from(text))
     }
 
     pub fn string<S: From<Box<str>>>(&mut self) -> Result<S, RecordError> {
         self.nullable_string()?.ok_or(RecordError::Malformed {
-            what: "a string that is null",
+            what: "null string",
         })
     }
 
@@ -247,13 +248,13 @@ impl<'a> Reader<'a> {
     }
 
     pub fn count(&mut self) -> Result<usize, RecordError> {
-        usize::try_from(self.i32()?).map_err(|_| RecordError::Malformed { what: "a count" })
+        usize::try_from(self.i32()?).map_err(|_| RecordError::Malformed { what: "count" })
     }
 
     pub fn compact_string<S: From<Box<str>>>(&mut self) -> Result<S, RecordError> {
         self.compact_nullable_string()?
             .ok_or(RecordError::Malformed {
-                what: "a string that is null",
+                what: "null string",
             })
     }
 
@@ -269,7 +270,7 @@ impl<'a> Reader<'a> {
         Ok(Bytes::copy_from_slice(self.take(len)?))
     }
 
-    /// A null array counts as an empty one.
+    /// Reads the length of a compact array. A null array has length 0.
     pub fn compact_count(&mut self) -> Result<usize, RecordError> {
         Ok(self.uvarint()?.saturating_sub(1) as usize)
     }
@@ -279,7 +280,8 @@ impl<'a> Reader<'a> {
         self.elements(count, Reader::i32)
     }
 
-    /// Reads `count` elements. A count that lies ends with the bytes, before memory does.
+    /// Reads `count` elements. The allocation is limited by the remaining input, so a forged count cannot exhaust
+    /// memory.
     pub fn elements<T>(
         &mut self,
         count: usize,
@@ -292,7 +294,7 @@ impl<'a> Reader<'a> {
         Ok(elements)
     }
 
-    /// Reads tagged fields, calling for each; unknown ones are to be passed over.
+    /// Reads tagged fields and calls `field` for each. The callback should ignore unknown tags.
     pub fn tags(
         &mut self,
         mut field: impl FnMut(u32, &mut Reader<'a>) -> Result<(), RecordError>,

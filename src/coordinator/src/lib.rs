@@ -1,12 +1,12 @@
-//! What a coordinator's state machine is, whatever it coordinates.
+//! The state machine interface shared by the group and transaction coordinators.
 //!
-//! A [`Machine`] is told the time and an event and answers with an [`Outcome`]: records for its partition of a
-//! topic of the broker's own, replies that may leave once those are durable, and work for others. It awaits
-//! nothing and owns no clock, socket, file or source of chance, and is rebuilt from its records alone. Who runs
-//! machines is the broker (`broker/src/coordinator/`); groups and transactions are machines.
+//! A [`Machine`] receives the current time and an event, and returns an [`Outcome`]: records for its partition of an
+//! internal topic, replies that may be sent once those records are durable, and follow-up work. It is synchronous, has
+//! no clock, I/O or randomness, and can be rebuilt from its records alone. The broker's coordinator runtime
+//! (`broker/src/coordinator/`) drives it.
 //!
-//! Also here is what machines have in common: deadlines, room in memory, and the primitives of the formats
-//! that Kafka keeps their records in.
+//! This crate also has the common building blocks: timers, memory budgets, and the primitive types of Kafka's record
+//! formats.
 
 mod fields;
 mod machine;

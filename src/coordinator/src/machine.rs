@@ -1,4 +1,4 @@
-//! What goes into a machine besides its requests, and what comes out.
+//! The coordinator state machine trait, with the inputs and outputs of one step.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -11,56 +11,56 @@ use crate::fields::RecordError;
 use crate::room::Room;
 use crate::topics::Topics;
 
-/// When a step happens, the chance it may need, and the memory: a machine has neither clock nor
-/// dice, and others may have a part of its memory.
+/// Inputs to one state machine step: the current time, a random ID and the remaining memory budget. The caller supplies
+/// them so that the state machine stays deterministic.
 #[derive(Debug, Clone, Copy)]
 pub struct Moment {
-    /// Time that never jumps; deadlines count in it.
+    /// Monotonic time, used for deadlines.
     pub now: Duration,
-    /// Milliseconds since the Unix epoch; what records are stamped with.
+    /// Milliseconds since the Unix epoch, used for timestamps in records.
     pub wall_ms: i64,
-    /// Where the log of the machine ends: the offset of the next record.
+    /// The log end offset of the coordinator's partition.
     pub log_end: i64,
-    /// An id nobody has had: the end of a new member's id.
+    /// A previously unused ID, used as the suffix of a new member ID.
     pub fresh: Uuid,
-    /// How much more the machine may take.
+    /// The memory that the state machine may still allocate.
     pub room: Room,
-    /// The disk is full. The machine gets no ticks, and only requests that do not write; it puts off what it
-    /// would write by itself.
+    /// Whether the disk is full. The state machine then receives no ticks and only read-only requests, and must defer
+    /// any writes that it would initiate itself.
     pub is_full: bool,
 }
 
-/// Whom a reply is for: a number that the caller chose and uses once.
+/// A unique number, chosen by the caller, that matches a reply to its request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReplyTo(pub u64);
 
-/// A record for the machine's topic.
+/// A record for the coordinator's internal topic.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {
-    /// Kafka's key: a version that says of what kind, and what it is about.
+    /// The key in Kafka's format: a version that identifies the record type, followed by the key fields.
     pub key: Bytes,
-    /// Kafka's value; none is a tombstone.
+    /// The value in Kafka's format, or `None` for a tombstone.
     pub value: Option<Bytes>,
 }
 
 impl Record {
-    /// Bytes of key and value.
+    /// Returns the combined size of key and value in bytes.
     pub fn bytes(&self) -> usize {
         self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
     }
 }
 
-/// What one step comes to.
+/// The result of one state machine step.
 #[derive(Debug)]
 pub struct Outcome<Reply, Work = ()> {
-    /// To be appended in this order, all or none, in one batch. The machine is already where they
-    /// lead: if they cannot be appended it is thrown away, and read anew from its log.
+    /// Records to append atomically, in this order, as one batch. The state machine has already applied them, so if the
+    /// append fails it must be discarded and reloaded from its log.
     pub records: Vec<Record>,
-    /// The records belong to a transaction of this producer id and epoch: they count once it commits.
+    /// The producer ID and epoch, if the records are transactional. They then take effect when the transaction commits.
     pub transaction: Option<(i64, i16)>,
-    /// To be sent when everything appended so far is durable, these records included.
+    /// Replies to send once everything appended so far, including `records`, is durable.
     pub replies: Vec<(ReplyTo, Reply)>,
-    /// To be done by whoever runs the machine, which is told when it is.
+    /// Follow-up work for the coordinator runtime, which notifies the state machine on completion.
     pub work: Vec<Work>,
 }
 
@@ -75,66 +75,67 @@ impl<Reply, Work> Default for Outcome<Reply, Work> {
     }
 }
 
-/// Why whoever runs a machine cannot ask it.
+/// An error from the coordinator runtime that prevents a request from being served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Trouble {
-    /// Its log is being read.
+    /// The coordinator is still loading its log.
     Loading,
-    /// Nothing can be written now, or too many wait.
+    /// The log cannot be written now, or too many requests are waiting.
     NotAvailable,
-    /// It is not here.
+    /// This broker is not the coordinator for the key.
     NotCoordinator,
-    /// What the request would write is larger than the log can take in one piece.
+    /// The request's records exceed the maximum batch size of the log.
     TooLarge,
     /// The reply does not fit in the memory limit of the response that it belongs to.
     ResponseTooLarge,
 }
 
-/// The state of a coordinator: see the crate.
+/// The deterministic state machine for one partition of a coordinator's internal topic.
 pub trait Machine: Sized + 'static {
-    /// What it is asked.
+    /// The request type.
     type Request: Debug + Send + 'static;
-    /// What it answers.
+    /// The reply type.
     type Reply: Debug + Send + 'static;
-    /// What others do for it.
+    /// Follow-up work that the state machine delegates to the runtime.
     type Work: Debug + 'static;
-    /// Its configuration.
+    /// The configuration type.
     type Config: Debug;
-    /// Where a snapshot goes on.
+    /// The position from which an incremental snapshot resumes.
     type Cursor: Debug + Clone;
 
-    /// A machine without records.
+    /// Creates an empty state machine.
     fn new(config: Arc<Self::Config>) -> Self;
 
-    /// The most bytes that one step's records have in a batch, and the fewest for which a snapshot is worth it.
+    /// Returns the maximum batch size for one step's records, and the minimum log growth that justifies a snapshot,
+    /// both in bytes.
     fn batch_and_snapshot_bytes(&self) -> (u64, u64);
 
-    /// What it takes in memory, about.
+    /// Returns the estimated memory usage in bytes.
     fn bytes(&self) -> u64;
 
-    /// Whether a request may write records.
+    /// Returns whether a request may write records.
     fn may_write(request: &Self::Request) -> bool;
 
-    /// Whether a bound of memory is why a reply refuses, all of it or a part.
+    /// Returns whether `reply` rejects all or part of its request because of a memory limit.
     fn is_at_limit(reply: &Self::Reply) -> bool;
 
     /// Estimates the bytes of coordinator state that `reply` and the response made from it hold.
     fn reply_bytes(reply: &Self::Reply) -> usize;
 
-    /// Takes a record of its log, in the order of the log. `transaction` is the producer id of the open
-    /// transaction that it belongs to, if any.
+    /// Applies the next record of the log. `transaction` is the producer ID of the open transaction that the record
+    /// belongs to, if any.
     ///
     /// # Errors
-    /// If the record is of a known kind and cannot be read. The machine is as it was before.
+    /// Fails if a record of a known type cannot be decoded. The state is then unchanged.
     fn replay(&mut self, record: &Record, transaction: Option<i64>) -> Result<(), RecordError>;
 
-    /// Takes the end of a transaction of its log: its records count, or never were.
+    /// Applies a transaction marker: the producer's pending records take effect on commit and are discarded on abort.
     fn replay_end(&mut self, producer_id: i64, commits: bool);
 
-    /// Makes ready a part of what all records have come to; whether there is more.
+    /// Performs one bounded slice of the initialization that follows log replay. Returns whether more remains.
     fn prepare(&mut self, moment: &Moment, topics: &dyn Topics) -> bool;
 
-    /// Starts to serve.
+    /// Finishes loading and starts serving requests.
     fn loaded(&mut self, moment: &Moment, topics: &dyn Topics) -> Outcome<Self::Reply, Self::Work>;
 
     /// Handles a request.
@@ -146,30 +147,30 @@ pub trait Machine: Sized + 'static {
         request: Self::Request,
     ) -> Outcome<Self::Reply, Self::Work>;
 
-    /// Forgets one whose reply was still to come.
+    /// Cancels a request whose reply is still pending.
     fn cancel(&mut self, to: ReplyTo);
 
-    /// Does what is due.
+    /// Processes expired timers.
     fn tick(&mut self, moment: &Moment, topics: &dyn Topics) -> Outcome<Self::Reply, Self::Work>;
 
-    /// When [`Machine::tick`] is to be called next.
+    /// Returns when [`Machine::tick`] must be called next.
     fn next_deadline(&self) -> Option<Duration>;
 
-    /// Takes notice that topics were deleted.
+    /// Handles the deletion of topics.
     fn topics_deleted(
         &mut self,
         moment: &Moment,
         topics: &dyn Topics,
     ) -> Outcome<Self::Reply, Self::Work>;
 
-    /// Some of the records that rebuild the machine: those behind `after`, until they have `bytes` or one is
-    /// longer; and where to go on, if there may be more. Records of open transactions are not among them.
+    /// Returns the next chunk of snapshot records after the cursor `after`, and a new cursor if more may follow. The
+    /// chunk ends with the record that brings it to `bytes`. Records of open transactions are excluded.
     fn snapshot_after(
         &self,
         after: Option<&Self::Cursor>,
         bytes: usize,
     ) -> (Vec<Record>, Option<Self::Cursor>);
 
-    /// Panics if the machine contradicts itself.
+    /// Panics if an internal invariant is violated.
     fn check_invariants(&self);
 }

@@ -1,30 +1,30 @@
-//! What is refused where there is no room in memory.
+//! Memory budgets for coordinator state.
 //!
-//! A machine is told with each step how much more it may take ([`Room`]). What would be new is refused first;
-//! what is there may grow a little further. All that a log says is always taken.
+//! Each step receives the remaining budget ([`Room`]). New entries are rejected first, while existing entries may grow
+//! slightly further. Records replayed from the log are always accepted.
 
-/// There is no room for it.
+/// The error returned when the memory budget is exhausted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NoRoom;
 
-/// How many bytes more a machine may take.
+/// The number of additional bytes that a coordinator may allocate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Room {
-    /// With what is not there yet.
+    /// Bytes available for new entries.
     pub new: u64,
-    /// With what is. No less than `new`.
+    /// Bytes available for the growth of existing entries. At least `new`.
     pub old: u64,
 }
 
 impl Room {
-    /// As much as there is.
+    /// An unlimited budget.
     pub const UNBOUNDED: Room = Room {
         new: u64::MAX,
         old: u64::MAX,
     };
 
-    /// What is left of a budget when so much of it is taken. An eighth is kept for what is there
-    /// already.
+    /// Returns what remains of `budget` when `taken` bytes are in use. One eighth of the budget is reserved for the
+    /// growth of existing entries.
     pub const fn left(taken: u64, budget: u64) -> Room {
         Room {
             new: (budget - budget / 8).saturating_sub(taken),
@@ -32,18 +32,18 @@ impl Room {
         }
     }
 
-    /// Takes room for what is new.
+    /// Reserves memory for a new entry.
     ///
     /// # Errors
-    /// There is not so much.
+    /// Fails if fewer than `bytes` are available.
     pub fn take_new(&mut self, bytes: u64) -> Result<(), NoRoom> {
         self.take(bytes, self.new)
     }
 
-    /// Takes room for what grows.
+    /// Reserves memory for the growth of an existing entry.
     ///
     /// # Errors
-    /// There is not so much.
+    /// Fails if fewer than `bytes` are available.
     pub fn take_old(&mut self, bytes: u64) -> Result<(), NoRoom> {
         self.take(bytes, self.old)
     }

@@ -1,9 +1,9 @@
-//! The deadlines of a machine, in one order.
+//! A timer queue for coordinator state machines.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Names a deadline that was set. Ids are never used twice.
+/// The handle of a scheduled timer. IDs are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TimerId {
     at: Duration,
@@ -11,13 +11,13 @@ pub struct TimerId {
 }
 
 impl TimerId {
-    /// When it is due.
+    /// Returns the timer's deadline.
     pub fn at(self) -> Duration {
         self.at
     }
 }
 
-/// Deadlines by time, then by the order in which they were set.
+/// A queue of timers, ordered by deadline and then by creation order.
 #[derive(Debug)]
 pub struct Timers<Timer> {
     due: BTreeMap<TimerId, Timer>,
@@ -34,7 +34,7 @@ impl<Timer> Default for Timers<Timer> {
 }
 
 impl<Timer> Timers<Timer> {
-    /// Sets a deadline.
+    /// Schedules a timer.
     pub fn set(&mut self, at: Duration, timer: Timer) -> TimerId {
         self.sequence += 1;
         let id = TimerId {
@@ -45,39 +45,39 @@ impl<Timer> Timers<Timer> {
         id
     }
 
-    /// Forgets a deadline, if it is still to come.
+    /// Cancels a timer if it is still scheduled.
     pub fn cancel(&mut self, id: TimerId) {
         self.due.remove(&id);
     }
 
-    /// The next deadline that has come, with its id; none that was set after `newest`.
+    /// Removes and returns the next expired timer, ignoring timers with a sequence number above `newest`.
     pub fn pop_due(&mut self, now: Duration, newest: u64) -> Option<(TimerId, Timer)> {
         let mut due = self.due.keys().take_while(|id| id.at <= now);
         let id = *due.find(|id| id.sequence <= newest)?;
         self.due.remove_entry(&id)
     }
 
-    /// The deadline that was set last.
+    /// Returns the sequence number of the most recently created timer.
     pub fn newest(&self) -> u64 {
         self.sequence
     }
 
-    /// When the next deadline comes.
+    /// Returns the earliest deadline.
     pub fn next(&self) -> Option<Duration> {
         self.due.first_key_value().map(|(id, _)| id.at)
     }
 
-    /// Whether a deadline is still to come.
+    /// Returns whether a timer is still scheduled.
     pub fn is_set(&self, id: TimerId) -> bool {
         self.due.contains_key(&id)
     }
 
-    /// Whether none is.
+    /// Returns whether no timer is scheduled.
     pub fn is_empty(&self) -> bool {
         self.due.is_empty()
     }
 
-    /// How many are still to come.
+    /// Returns the number of scheduled timers.
     pub fn len(&self) -> usize {
         self.due.len()
     }

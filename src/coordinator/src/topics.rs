@@ -1,22 +1,22 @@
-//! What a coordinator may ask about topics.
+//! The topic metadata that is visible to coordinators.
 
 use uuid::Uuid;
 
-/// A topic as it is now.
+/// The current metadata of a topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TopicInfo {
-    /// Its id.
+    /// The topic ID.
     pub id: Uuid,
-    /// How many partitions it has.
+    /// The partition count.
     pub partitions: i32,
 }
 
-/// The topics of now.
+/// A read-only view of the current topic metadata.
 pub trait Topics {
-    /// The topic of this name.
+    /// Looks up a topic by name.
     fn by_name(&self, name: &str) -> Option<TopicInfo>;
-    /// The name of the topic with this id.
+    /// Returns the name of the topic with this ID.
     fn name_of(&self, id: Uuid) -> Option<&str>;
-    /// Increases whenever a topic is created, deleted or grows, and whenever ACLs change.
+    /// Returns a version that increases whenever a topic is created, deleted or expanded, and whenever ACLs change.
     fn version(&self) -> u64;
 }

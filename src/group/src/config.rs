@@ -1,22 +1,22 @@
-//! What a coordinator may be told to do otherwise.
+//! The group coordinator's configuration.
 
 use crate::assignor::Assignor;
 
-/// Which way a group may go between the protocols while its members live.
+/// The directions in which a non-empty group may migrate between the classic and consumer (KIP-848) protocols.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MigrationPolicy {
-    /// From either to the other.
+    /// Both upgrades and downgrades are allowed.
     Bidirectional,
-    /// From the classic protocol to the new one.
+    /// Only upgrades from the classic to the consumer protocol are allowed.
     Upgrade,
-    /// From the new protocol to the classic one.
+    /// Only downgrades from the consumer to the classic protocol are allowed.
     Downgrade,
-    /// Neither: a group has to be empty first.
+    /// Only empty groups can change protocol.
     Disabled,
 }
 
 impl MigrationPolicy {
-    /// Whether a classic group may become one of the new protocol.
+    /// Returns whether a classic group may be upgraded to the consumer protocol.
     pub const fn allows_upgrade(self) -> bool {
         matches!(
             self,
@@ -24,7 +24,7 @@ impl MigrationPolicy {
         )
     }
 
-    /// Whether a group of the new protocol may become a classic one.
+    /// Returns whether a consumer-protocol group may be downgraded to a classic group.
     pub const fn allows_downgrade(self) -> bool {
         matches!(
             self,
@@ -32,7 +32,7 @@ impl MigrationPolicy {
         )
     }
 
-    /// The policy of Kafka's name, whatever its case.
+    /// Parses Kafka's name for a policy, ignoring case.
     pub fn by_name(name: &str) -> Option<MigrationPolicy> {
         match name.to_ascii_lowercase().as_str() {
             "bidirectional" => Some(MigrationPolicy::Bidirectional),
@@ -44,43 +44,44 @@ impl MigrationPolicy {
     }
 }
 
-/// Limits and times of groups: Kafka's names and defaults stand beside each.
+/// The limits and timeouts of groups. Fields list the corresponding Kafka key and its default.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupConfig {
     /// `group.min.session.timeout.ms`: 6,000. Classic protocol.
     pub session_timeout_min_ms: i32,
     /// `group.max.session.timeout.ms`: 1,800,000. Classic protocol.
     pub session_timeout_max_ms: i32,
-    /// `group.initial.rebalance.delay.ms`: 3,000 in Kafka. How long an empty group waits for more
-    /// members after the first; each new one prolongs the wait, up to the rebalance timeout.
+    /// `group.initial.rebalance.delay.ms`: 3,000 in Kafka. The time that an empty group waits for more members after
+    /// the first. Each new member extends the wait, up to the rebalance timeout.
     pub initial_rebalance_delay_ms: i32,
-    /// `group.max.size`: unlimited in Kafka. Members of a classic group, pending ones included.
+    /// `group.max.size`: unlimited in Kafka. The maximum number of members of a classic group, including pending
+    /// members.
     pub classic_members_max: usize,
-    /// How long a member that was never told its id may wait in a join: 300,000, as Kafka has it.
+    /// The maximum time that a new member waits in its first JoinGroup: 300,000, as in Kafka.
     pub new_member_join_timeout_ms: i32,
-    /// `group.consumer.max.size`: members of a group of the new protocol.
+    /// `group.consumer.max.size`: the maximum number of members of a consumer-protocol group.
     pub consumer_members_max: usize,
     /// `group.consumer.session.timeout.ms`: 45,000.
     pub consumer_session_timeout_ms: i32,
     /// `group.consumer.heartbeat.interval.ms`: 5,000.
     pub consumer_heartbeat_interval_ms: i32,
-    /// `group.consumer.assignors`: uniform, then range. The first is for groups that ask for none.
+    /// `group.consumer.assignors`: uniform, range. The first is the default.
     pub consumer_assignors: Vec<Assignor>,
     /// `group.consumer.migration.policy`: bidirectional.
     pub consumer_migration: MigrationPolicy,
-    /// `offset.metadata.max.bytes`: 4,096. Counted in UTF-16 units, as Kafka counts.
+    /// `offset.metadata.max.bytes`: 4,096. Counted in UTF-16 code units, as in Kafka.
     pub offset_metadata_max: usize,
     /// `offsets.retention.minutes`, in milliseconds: seven days.
     pub offsets_retention_ms: i64,
     /// `offsets.retention.check.interval.ms`: 600,000.
     pub offsets_retention_check_ms: i64,
-    /// Bytes that one request may have written: a group's members, or the offsets of a commit. What
-    /// would take more is refused, so that a batch of the log has room for it.
+    /// The maximum number of bytes that one request may write, for a group's members or a commit's offsets. Larger
+    /// requests are rejected, because their records must fit in one batch.
     pub batch_bytes_max: u64,
-    /// When so many bytes of records were written since the last snapshot of a machine, and as many
-    /// as that one had, the next one is due. A load reads that much besides the snapshot.
+    /// A snapshot is due when the log has grown by at least this many bytes, and by at least the size of the last
+    /// snapshot. Loading reads that much in addition to the snapshot.
     pub snapshot_bytes_min: u64,
-    /// Groups of one machine. One more is refused.
+    /// The maximum number of groups per coordinator partition.
     pub groups_max: usize,
 }
 

@@ -1,8 +1,8 @@
-//! One machine: the groups and offsets of one partition of `__consumer_offsets`.
+//! The state machine for the groups and offsets of one `__consumer_offsets` partition.
 //!
-//! Owns the groups, their timers and the askers that wait for other members. Invariants: what it
-//! answers follows from records that it has given out; [`Coordinator::replay`] of all of them
-//! makes a machine with the same [`Coordinator::snapshot`].
+//! It owns the groups, their timers and the requests that wait for other members. Invariants: every reply follows from
+//! records that have already been emitted, and [`Coordinator::replay`] of all those records yields the same
+//! [`Coordinator::snapshot`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::request::Request;
 use crate::step::Step;
 use crate::timers::Timers;
 
-/// A group coordinator's state.
+/// The group coordinator's state machine for one `__consumer_offsets` partition.
 #[derive(Debug)]
 pub struct Coordinator {
     config: Arc<GroupConfig>,
@@ -35,7 +35,7 @@ impl Machine for Coordinator {
     type Config = GroupConfig;
     type Cursor = SnapshotCursor;
 
-    /// A machine without groups.
+    /// Creates a state machine without groups.
     fn new(config: Arc<GroupConfig>) -> Coordinator {
         Coordinator {
             config,
@@ -61,12 +61,12 @@ impl Machine for Coordinator {
         reply.is_at_limit()
     }
 
-    /// What groups and offsets take, about.
+    /// Returns the estimated memory usage of groups and offsets.
     fn bytes(&self) -> u64 {
         self.groups.bytes()
     }
 
-    /// Records of kinds that are not known are skipped, as Kafka does.
+    /// Applies a record from the log. Unknown record types are skipped, as in Kafka.
     fn replay(&mut self, record: &Record, transaction: Option<i64>) -> Result<(), RecordError> {
         if let Some(producer_id) = transaction {
             return self.groups.replay_pending(record, producer_id);
@@ -74,18 +74,17 @@ impl Machine for Coordinator {
         debug_assert_eq!(
             self.timers.len(),
             0,
-            "records are replayed before any event"
+            "replay must finish before any event is handled"
         );
         self.groups.replay(record)
     }
 
-    /// Takes the end of a producer's transaction: the offsets that it has committed count, or not.
+    /// Applies a transaction marker, which commits or discards the producer's pending offsets.
     fn replay_end(&mut self, producer_id: i64, commits: bool) {
         self.groups.end_transaction(producer_id, commits);
     }
 
-    /// Begins the sessions of some groups, after all records have been replayed. Says whether there
-    /// are more: a machine of many is made ready in steps.
+    /// Starts the session timers of the next slice of groups after replay. Returns whether more groups remain.
     fn prepare(&mut self, moment: &Moment, topics: &dyn Topics) -> bool {
         let mut has_more = false;
         let outcome = self.step(moment, topics, |groups, step| {
@@ -93,19 +92,18 @@ impl Machine for Coordinator {
         });
         assert!(
             outcome.records.is_empty() && outcome.replies.is_empty(),
-            "a session that begins is nobody's business"
+            "starting sessions must not produce records or replies"
         );
         has_more
     }
 
-    /// Starts to serve, after all records have been replayed: sessions begin anew, those that have
-    /// not begun yet.
+    /// Finishes loading: starts any remaining session timers and the background tasks.
     fn loaded(&mut self, moment: &Moment, topics: &dyn Topics) -> Outcome {
         self.step(moment, topics, Groups::loaded)
     }
 
-    /// Handles a request. The reply is in this outcome or in a later one; there is always one,
-    /// unless the asker is [cancelled](Coordinator::cancel).
+    /// Handles a request. The reply is part of this result or a later one, unless the request is
+    /// [cancelled](Coordinator::cancel).
     fn handle(
         &mut self,
         moment: &Moment,
@@ -118,15 +116,16 @@ impl Machine for Coordinator {
         })
     }
 
-    /// Forgets an asker that has gone: it gets no reply. Its member stays until its session ends.
+    /// Drops the reply to a waiting request whose client has disconnected. The member remains until its session
+    /// expires.
     fn cancel(&mut self, to: ReplyTo) {
         self.parked.remove(&to);
     }
 
-    /// Does what is due.
+    /// Processes expired timers.
     fn tick(&mut self, moment: &Moment, topics: &dyn Topics) -> Outcome {
         self.step(moment, topics, |groups, step| {
-            // What is set on the way and is due at once waits for the next tick.
+            // Timers set during this tick wait for the next one, even if they are already due.
             let newest = step.timers.newest();
             while let Some((id, timer)) = step.timers.pop_due(step.moment.now, newest) {
                 groups.due(step, id, &timer);
@@ -134,22 +133,21 @@ impl Machine for Coordinator {
         })
     }
 
-    /// When [`Coordinator::tick`] is to be called next.
+    /// Returns when [`Coordinator::tick`] must be called next.
     fn next_deadline(&self) -> Option<Duration> {
         self.timers.next()
     }
 
-    /// Takes notice that topics were deleted: their offsets are removed, and none of them is shown
-    /// any more.
+    /// Starts removing the offsets of deleted topics. Fetches hide them until then.
     fn topics_deleted(&mut self, moment: &Moment, topics: &dyn Topics) -> Outcome {
         self.step(moment, topics, Groups::topics_deleted)
     }
 
-    /// Some of the records that rebuild the machine: those behind `after`, until they have `bytes`
-    /// or one is longer; and where to go on, if there may be more.
+    /// Returns the next chunk of snapshot records after the cursor `after`, and a new cursor if more may follow. The
+    /// chunk ends with the record that brings it to `bytes`.
     ///
-    /// Steps may be made between two calls. Whoever replays what all calls gave, and then every
-    /// record since the first one, has the machine that all records make.
+    /// Other steps may run between calls. Replaying all chunks, followed by every record written since the first call,
+    /// yields the same state as replaying the whole log.
     fn snapshot_after(
         &self,
         after: Option<&SnapshotCursor>,
@@ -158,24 +156,24 @@ impl Machine for Coordinator {
         self.groups.snapshot_after(after, bytes)
     }
 
-    /// Panics if the machine contradicts itself.
+    /// Panics if an invariant is violated.
     fn check_invariants(&self) {
         let (timers, waiting) = self.groups.check_invariants();
         assert_eq!(
             timers.len(),
             self.timers.len(),
-            "timers that nobody waits for"
+            "timer queue contains orphaned timers"
         );
         for timer in timers {
             assert!(self.timers.is_set(timer), "a timer is missing");
         }
         let waiting: BTreeSet<ReplyTo> = waiting.into_iter().collect();
-        assert!(self.parked.is_subset(&waiting), "who waits in vain");
+        assert!(self.parked.is_subset(&waiting), "a deferred request belongs to no member");
     }
 }
 
 impl Coordinator {
-    /// Records that rebuild the machine: the newest of each key.
+    /// Returns the records that rebuild the current state: the latest record for each key.
     pub fn snapshot(&self) -> Vec<Record> {
         self.groups.snapshot_after(None, usize::MAX).0
     }

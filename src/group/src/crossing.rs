@@ -1,8 +1,7 @@
-//! Requests to groups of the new protocol, and groups that cross from one protocol to the other.
+//! Request dispatch for consumer-protocol (KIP-848) groups, and migration between the two group protocols.
 //!
-//! A classic group of consumers becomes one of the new protocol when the first member of it comes,
-//! and a classic one again when the last such member goes. Offsets belong to the group's id, and
-//! are not touched by either.
+//! A classic consumer group is upgraded when the first consumer-protocol member joins, and downgraded when the last one
+//! leaves. Offsets are keyed by group ID, so migration does not affect them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,10 +19,10 @@ use crate::reply::{ConsumerDescription, ConsumerHeartbeatReply, Reply};
 use crate::request::{ConsumerHeartbeat, Heartbeat, JoinGroup, LeaveGroup, SyncGroup};
 use crate::step::Step;
 
-/// A member of the new protocol names no more topics: they are put in order and compared.
+/// The maximum number of topic names in a subscription, which limits the cost of sorting and comparing them.
 const NAMES_MAX: usize = 100_000;
 
-/// What a group of the new protocol is told with an event.
+/// Extracts the inputs that a consumer-protocol group needs from a step.
 fn context<'a>(step: &Step<'a>) -> Context<'a> {
     Context {
         moment: step.moment,
@@ -32,11 +31,11 @@ fn context<'a>(step: &Step<'a>) -> Context<'a> {
     }
 }
 
-/// What a step's records and a group's answer come to.
+/// A consumer-protocol group's reply to an event, with any protocol change that it requires.
 type Answer<R> = Result<(R, Aftermath), GroupError>;
 
 impl Groups {
-    /// ConsumerGroupHeartbeat.
+    /// Handles ConsumerGroupHeartbeat.
     pub(crate) fn consumer_heartbeat(
         &mut self,
         step: &mut Step<'_>,
@@ -71,7 +70,7 @@ impl Groups {
         }
     }
 
-    /// Puts a classic group over to the new protocol. Refused, it stays as it is.
+    /// Upgrades a classic group to the consumer protocol. The group is unchanged on error.
     fn upgrade(
         &mut self,
         step: &mut Step<'_>,
@@ -102,8 +101,8 @@ impl Groups {
         self.begin(step, request, group, records)
     }
 
-    /// Hands its first request of the new protocol to a group that is not in the machine yet. If it
-    /// is taken, the group takes the place of what was there.
+    /// Applies the first heartbeat to a newly built consumer-protocol group. On success, the group replaces any
+    /// existing group with the same ID.
     fn begin(
         &mut self,
         step: &mut Step<'_>,
@@ -127,7 +126,7 @@ impl Groups {
         Ok(reply)
     }
 
-    /// Gives a group of the new protocol an event, and does what comes of it.
+    /// Applies an event to a consumer-protocol group, then updates its timer and downgrades it if required.
     fn with_consumer<R>(
         &mut self,
         step: &mut Step<'_>,
@@ -150,7 +149,7 @@ impl Groups {
         Ok(reply)
     }
 
-    /// Puts a group over to the classic protocol, without those that leave.
+    /// Downgrades a group to the classic protocol, without the members in `leaving`.
     fn downgrade(
         &mut self,
         step: &mut Step<'_>,
@@ -169,8 +168,8 @@ impl Groups {
         self.insert(id, Group::Classic(classic));
     }
 
-    /// JoinGroup to a group of the new protocol. None if the group has no members: it is then gone,
-    /// and the join is one to a classic group.
+    /// Handles JoinGroup for a consumer-protocol group. Returns `None` if the caller must handle it as a classic join:
+    /// either there is no such group, or the group was empty and has been removed.
     pub(crate) fn join_consumer(
         &mut self,
         step: &mut Step<'_>,
@@ -197,7 +196,7 @@ impl Groups {
         Some(())
     }
 
-    /// SyncGroup to a group of the new protocol.
+    /// Handles SyncGroup for a consumer-protocol group.
     pub(crate) fn sync_consumer(&mut self, step: &mut Step<'_>, to: ReplyTo, sync: &SyncGroup) {
         let synced = self.with_consumer(step, &sync.group, |group, context, _| {
             let synced = group.sync(context, sync)?;
@@ -206,7 +205,7 @@ impl Groups {
         step.reply(to, Reply::Synced(synced));
     }
 
-    /// Heartbeat to a group of the new protocol.
+    /// Handles a classic Heartbeat for a consumer-protocol group.
     pub(crate) fn heartbeat_consumer(
         &mut self,
         step: &mut Step<'_>,
@@ -218,7 +217,7 @@ impl Groups {
         })
     }
 
-    /// LeaveGroup to a group of the new protocol.
+    /// Handles LeaveGroup for a consumer-protocol group.
     pub(crate) fn leave_consumer(&mut self, step: &mut Step<'_>, leave: &LeaveGroup) -> Reply {
         Reply::Left(
             self.with_consumer(step, &leave.group, |group, context, out| {
@@ -227,16 +226,16 @@ impl Groups {
         )
     }
 
-    /// What is due in a group of the new protocol.
+    /// Processes the expired deadlines of a consumer-protocol group.
     pub(crate) fn consumer_due(&mut self, step: &mut Step<'_>, id: &str) {
-        // A group that has crossed over since has nothing due here.
+        // The only error is that the group has since been downgraded or deleted, which leaves nothing to do.
         let _ = self.with_consumer(step, id, |group, context, out| {
             group.timer = None;
             Ok(((), group.on_deadline(context, out)))
         });
     }
 
-    /// ConsumerGroupDescribe.
+    /// Handles ConsumerGroupDescribe.
     pub(crate) fn describe_consumer(
         &self,
         step: &Step<'_>,
@@ -254,7 +253,7 @@ impl Groups {
         }
     }
 
-    /// Takes a record of a group of the new protocol.
+    /// Applies a log record of a consumer-protocol group.
     pub(crate) fn replay_consumer(
         &mut self,
         key: &Key,
@@ -279,16 +278,16 @@ impl Groups {
     }
 }
 
-/// Refuses strings that a record's key cannot hold.
+/// Rejects IDs that are too long for a record key, and subscriptions with too many topics.
 fn check_lengths(request: &ConsumerHeartbeat) -> Result<(), GroupError> {
     let member = [&request.group, &request.member];
     let mut texts = member.into_iter().chain(&request.instance);
     if texts.any(|text| text.len() > STRING_BYTES_MAX) {
-        return Err(GroupError::InvalidRequest("A string is too long.".into()));
+        return Err(GroupError::InvalidRequest("A string exceeds the maximum length of 32767 bytes.".into()));
     }
     let names = request.topic_names.as_ref().map_or(0, Vec::len);
     if names > NAMES_MAX {
-        let why = format!("A member may name {NAMES_MAX} topics at most.");
+        let why = format!("A member may subscribe to at most {NAMES_MAX} topic names.");
         return Err(GroupError::InvalidRequest(why));
     }
     Ok(())

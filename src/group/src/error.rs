@@ -1,4 +1,4 @@
-//! What a coordinator refuses, with Kafka's codes.
+//! Group coordinator errors and their Kafka error codes.
 
 use std::sync::Arc;
 
@@ -7,77 +7,78 @@ use thiserror::Error;
 
 use crate::request::CommitOffsets;
 
-/// A refusal. The sentence is what a reply's error message says where it has one.
+/// An error returned by the group coordinator. Its `Display` text is used for responses that have an error message
+/// field.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum GroupError {
-    /// The machine's log is being read.
+    /// The coordinator is still loading its log.
     #[error("The coordinator is loading and hence can't process requests.")]
     CoordinatorLoadInProgress,
-    /// Nothing can be written now.
+    /// The coordinator's log cannot be written now.
     #[error("The coordinator is not available.")]
     CoordinatorNotAvailable,
-    /// What the request would write is larger than the log can take in one piece.
+    /// The request's records exceed the maximum batch size of the log.
     #[error("The server experienced an unexpected error when processing the request.")]
     RecordsTooLarge,
     /// The group belongs to another coordinator.
     #[error("This is not the correct coordinator.")]
     NotCoordinator,
-    /// The generation is not the group's.
+    /// The generation ID does not match the group's.
     #[error("Specified group generation id is not valid.")]
     IllegalGeneration,
-    /// The member's protocols or protocol type do not fit the group's.
+    /// The member's protocols or protocol type are incompatible with the group's.
     #[error(
         "The group member's supported protocols are incompatible with those of existing members or first group member tried to join with empty protocol type or empty protocol list."
     )]
     InconsistentGroupProtocol,
-    /// The group's id is empty or of a form that is not allowed here.
+    /// The group ID is empty or too long.
     #[error("The group id is invalid.")]
     InvalidGroupId,
-    /// No such member.
+    /// The member is not in the group.
     #[error("The coordinator is not aware of this member.")]
     UnknownMemberId,
-    /// The session timeout is outside what the broker allows.
+    /// The session timeout is outside the range that the broker allows.
     #[error(
         "The session timeout is not within the range allowed by the broker (as configured by group.min.session.timeout.ms and group.max.session.timeout.ms)."
     )]
     InvalidSessionTimeout,
-    /// The group rebalances: join again.
+    /// The group is rebalancing, and the member must rejoin.
     #[error("The group is rebalancing, so a rejoin is needed.")]
     RebalanceInProgress,
     /// An offset's metadata is longer than `offset.metadata.max.bytes`.
     #[error("The committing offset data size is not valid.")]
     OffsetMetadataTooLarge,
-    /// The group has members or subscriptions that forbid it.
+    /// The operation requires an empty group.
     #[error("The group is not empty.")]
     NonEmptyGroup,
-    /// No such group.
+    /// The group does not exist, or does not use the protocol that the request needs.
     #[error("{0}")]
     GroupIdNotFound(String),
-    /// The first join of a dynamic member: join again with the id that comes with this.
+    /// A new dynamic member must rejoin with the member ID in this response.
     #[error(
         "The group member needs to have a valid member id before actually entering a consumer group."
     )]
     MemberIdRequired,
-    /// The group has as many members as it may have.
+    /// The group has reached its maximum size.
     #[error("The group has reached its maximum size.")]
     GroupMaxSizeReached,
-    /// Another member has this static member's id.
+    /// Another member has taken over this instance ID.
     #[error(
         "The broker rejected this static consumer since another consumer with the same group.instance.id has registered with a different member.id."
     )]
     FencedInstanceId,
-    /// Another member holds this static id, and has not left.
+    /// Another member holds this instance ID and has not left.
     #[error("{0}")]
     UnreleasedInstanceId(String),
-    /// The member's epoch is behind the coordinator's.
+    /// The member epoch does not match the coordinator's, and the member must rejoin.
     #[error("{0}")]
     FencedMemberEpoch(String),
-    /// The member's epoch is not the one to commit or fetch with.
+    /// An offset commit or fetch used an outdated member epoch.
     #[error(
         "The member epoch is stale. The member must retry after receiving its updated member epoch via the ConsumerGroupHeartbeat API."
     )]
     StaleMemberEpoch,
-    /// The assignor asked for is none of the broker's.
+    /// The requested assignor is not configured on the broker.
     #[error("{0}")]
     UnsupportedAssignor(String),
     /// The regular expression does not compile, or is too large.
@@ -87,15 +88,15 @@ pub enum GroupError {
     /// the heartbeat with [`crate::ConsumerHeartbeat::regex_matches`].
     #[error("The subscription's regular expression has not been resolved yet.")]
     UnresolvedRegex(Arc<str>),
-    /// A member of the new protocol commits in a version that knows no member epochs.
+    /// A consumer-protocol member used an OffsetCommit version without member epochs.
     #[error(
         "OffsetCommit version 9 or above must be used by members using the modern group protocol."
     )]
     UnsupportedVersion,
-    /// The request contradicts itself.
+    /// The request has invalid or inconsistent fields.
     #[error("{0}")]
     InvalidRequest(String),
-    /// No such topic or partition.
+    /// The topic or partition does not exist.
     #[error("This server does not host this topic-partition.")]
     UnknownTopicOrPartition,
     /// No topic has this id.
@@ -106,10 +107,10 @@ pub enum GroupError {
         "Deleting offsets of a topic is forbidden while the consumer group is actively subscribed to it."
     )]
     GroupSubscribedToTopic,
-    /// A bound of the machine is reached: no further group or member is taken.
+    /// The coordinator's memory or group limit has been reached, so the group or member cannot be added.
     #[error("{0}")]
     LimitReached(String),
-    /// The same: no offset of a partition that has none is taken.
+    /// The coordinator's memory or group limit has been reached, so the offset cannot be stored.
     #[error("{0}")]
     CommitLimitReached(String),
     /// The result does not fit in the memory limit for one response.
@@ -117,19 +118,19 @@ pub enum GroupError {
         "The response exceeds the broker's memory limit for one response. Request fewer items."
     )]
     ResponseTooLarge,
-    /// A transaction may still change the offset.
+    /// An open transaction has a pending offset for the partition.
     #[error("There are unstable offsets that need to be cleared.")]
     UnstableOffsetCommit,
-    /// The transaction of a commit has ended meanwhile.
+    /// The transaction ended before its offset commit was applied.
     #[error("The transaction of these offsets has ended.")]
     TransactionEnded,
-    /// Whoever asks may not use the group.
+    /// The principal is not authorized for the group.
     #[error("Group authorization failed.")]
     Denied,
-    /// The same of a topic, whether there is one or not.
+    /// The principal is not authorized for a topic, whether or not the topic exists.
     #[error("Topic authorization failed.")]
     TopicDenied,
-    /// The group is of another kind than the request is for.
+    /// The group's type does not match the request.
     #[error("{0}")]
     WrongProtocol(String),
 }
@@ -147,7 +148,7 @@ impl From<Trouble> for GroupError {
 }
 
 impl GroupError {
-    /// The same refusal, of a commit.
+    /// Converts a limit error to the variant used for offset commits.
     pub(crate) fn of_commit(self) -> GroupError {
         match self {
             GroupError::LimitReached(why) => GroupError::CommitLimitReached(why),
@@ -155,7 +156,8 @@ impl GroupError {
         }
     }
 
-    /// The same refusal, of a commit that may belong to a transaction: its clients know no epochs.
+    /// Converts `StaleMemberEpoch` to `IllegalGeneration` for a transactional commit, because producers do not handle
+    /// member epoch errors.
     pub(crate) fn of_transaction(self, commit: &CommitOffsets) -> GroupError {
         match self {
             GroupError::StaleMemberEpoch if commit.transaction.is_some() => {
@@ -165,7 +167,7 @@ impl GroupError {
         }
     }
 
-    /// Whether it is a bound of the whole machine that is reached.
+    /// Returns whether a coordinator-wide limit has been reached.
     pub const fn is_limit(&self) -> bool {
         matches!(
             self,
@@ -173,7 +175,7 @@ impl GroupError {
         )
     }
 
-    /// Kafka's error code.
+    /// Returns the Kafka error code.
     pub const fn code(&self) -> i16 {
         match self {
             GroupError::RecordsTooLarge => -1,
@@ -192,14 +194,14 @@ impl GroupError {
             GroupError::Denied => 30,
             GroupError::RebalanceInProgress => 27,
             GroupError::UnsupportedVersion => 35,
-            // As of a commit that the log has no room for: a client gives up, and does not ask again.
+            // INVALID_COMMIT_OFFSET_SIZE, as for a commit too large for the log. Clients do not retry it.
             GroupError::CommitLimitReached(_) => 28,
             GroupError::InvalidRequest(_) => 42,
             GroupError::TransactionEnded => 48,
             GroupError::NonEmptyGroup => 68,
             GroupError::GroupIdNotFound(_) => 69,
             GroupError::MemberIdRequired => 79,
-            // Clients know it for fatal, whatever they joined with.
+            // Clients of both group protocols treat GROUP_MAX_SIZE_REACHED as fatal.
             GroupError::GroupMaxSizeReached | GroupError::LimitReached(_) => 81,
             GroupError::FencedInstanceId => 82,
             GroupError::GroupSubscribedToTopic => 86,

@@ -1,4 +1,4 @@
-//! A group of any kind.
+//! Dispatch over the classic and consumer-protocol group types.
 
 use std::sync::Arc;
 
@@ -13,17 +13,17 @@ use crate::reply::Listed;
 use crate::request::{CommitOffsets, FetchOffsets};
 use crate::step::Step;
 
-/// A group, by the protocol that its members speak.
+/// A group of either protocol.
 #[derive(Debug)]
 pub(crate) enum Group {
-    /// Of the classic protocol, or without members.
+    /// A classic-protocol group, or a simple group that only stores offsets.
     Classic(ClassicGroup),
-    /// Of the consumer rebalance protocol.
+    /// A consumer-protocol (KIP-848) group.
     Consumer(ConsumerGroup),
 }
 
 impl Group {
-    /// What it takes, about.
+    /// Returns the estimated memory usage in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         match self {
             Group::Classic(group) => group.bytes(),
@@ -31,7 +31,7 @@ impl Group {
         }
     }
 
-    /// What its members take, about, without that one.
+    /// Returns the estimated size of all members except the given one.
     pub(crate) fn bytes_beside(&self, member: &str, instance: Option<&Arc<str>>) -> u64 {
         match self {
             Group::Classic(group) => group.bytes_beside(member, instance),
@@ -39,7 +39,7 @@ impl Group {
         }
     }
 
-    /// How many members it has.
+    /// Returns the number of members.
     pub(crate) fn members(&self) -> usize {
         match self {
             Group::Classic(group) => group.members(),
@@ -47,7 +47,7 @@ impl Group {
         }
     }
 
-    /// Starts its timers, after its records have been replayed.
+    /// Starts the group's timers after its records have been replayed.
     pub(crate) fn loaded(&mut self, step: &mut Step<'_>) {
         match self {
             Group::Classic(group) => group.loaded(step),
@@ -58,7 +58,7 @@ impl Group {
         }
     }
 
-    /// Ends its timers.
+    /// Cancels the group's timers.
     pub(crate) fn cancel_timers(&mut self, step: &mut Step<'_>) {
         match self {
             Group::Classic(group) => group.cancel_timers(step),
@@ -70,7 +70,7 @@ impl Group {
         }
     }
 
-    /// Whether it was never recorded and has no member.
+    /// Returns whether the group was never persisted and has no members.
     pub(crate) fn is_nothing(&self) -> bool {
         match self {
             Group::Classic(group) => group.is_nothing(),
@@ -78,7 +78,7 @@ impl Group {
         }
     }
 
-    /// Whether no member is in it, nor about to be.
+    /// Returns whether the group has no members and no pending member IDs.
     pub(crate) fn is_idle(&self) -> bool {
         match self {
             Group::Classic(group) => group.is_idle(),
@@ -86,7 +86,7 @@ impl Group {
         }
     }
 
-    /// Whether this may be committed.
+    /// Validates an offset commit as a whole. Only classic groups check at this level.
     pub(crate) fn validate_commit(&self, commit: &CommitOffsets) -> Result<(), GroupError> {
         match self {
             Group::Classic(group) => group.validate_commit(commit),
@@ -94,7 +94,7 @@ impl Group {
         }
     }
 
-    /// Whether an offset of this partition may be committed, in the new protocol.
+    /// Validates the commit of one partition's offset. Only consumer-protocol groups check at this level.
     pub(crate) fn validate_offset(
         &self,
         commit: &CommitOffsets,
@@ -107,7 +107,7 @@ impl Group {
         }
     }
 
-    /// Whether this may be fetched: always, in the classic protocol.
+    /// Validates an offset fetch. Classic groups allow every fetch.
     pub(crate) fn validate_fetch(&self, fetch: &FetchOffsets) -> Result<(), GroupError> {
         match self {
             Group::Classic(_) => Ok(()),
@@ -117,7 +117,7 @@ impl Group {
         }
     }
 
-    /// Whether offsets may be deleted.
+    /// Checks that the group's offsets may be deleted.
     pub(crate) fn validate_offset_delete(&self) -> Result<(), GroupError> {
         match self {
             Group::Classic(group) => group.validate_offset_delete(),
@@ -125,7 +125,7 @@ impl Group {
         }
     }
 
-    /// Whether it may be deleted.
+    /// Checks that the group may be deleted.
     pub(crate) fn validate_delete(&self) -> Result<(), GroupError> {
         match self {
             Group::Classic(group) => group.validate_delete(),
@@ -134,7 +134,7 @@ impl Group {
         }
     }
 
-    /// Whether it reads a topic.
+    /// Returns whether the group subscribes to a topic.
     pub(crate) fn is_subscribed(&self, topic: &str) -> bool {
         match self {
             Group::Classic(group) => group.is_subscribed(topic),
@@ -142,8 +142,8 @@ impl Group {
         }
     }
 
-    /// From when on an offset's retention counts, given when it was committed; none if offsets do
-    /// not expire now.
+    /// Returns when the retention period starts for an offset committed at `commit_ms`, or `None` if offsets cannot
+    /// expire in the current state.
     pub(crate) fn retention_start_ms(&self, commit_ms: i64) -> Option<i64> {
         match self {
             Group::Classic(group) => group.retention_start_ms(commit_ms),
@@ -151,7 +151,7 @@ impl Group {
         }
     }
 
-    /// The group for ListGroups.
+    /// Returns the group's ListGroups entry.
     pub(crate) fn listed(&self) -> Listed {
         match self {
             Group::Classic(group) => group.listed(),
@@ -159,7 +159,7 @@ impl Group {
         }
     }
 
-    /// Records that it is gone.
+    /// Appends the tombstones that delete the group to `records`.
     pub(crate) fn tombstones(&self, records: &mut Vec<Record>) {
         match self {
             Group::Classic(group) => group.tombstones(records),
@@ -167,7 +167,7 @@ impl Group {
         }
     }
 
-    /// Records that rebuild it, behind a place.
+    /// Returns the group's snapshot records after the position `after`.
     pub(crate) fn parts(&self, after: &Bookmark) -> impl Iterator<Item = (Bookmark, Record)> {
         let (classic, consumer) = match self {
             Group::Classic(group) => (group.part(after), None),
@@ -176,7 +176,7 @@ impl Group {
         classic.into_iter().chain(consumer.into_iter().flatten())
     }
 
-    /// Who waits for other members.
+    /// Returns the requests that are waiting for other members.
     pub(crate) fn waiting(&self) -> Vec<ReplyTo> {
         match self {
             Group::Classic(group) => group.waiting().collect(),
@@ -184,7 +184,7 @@ impl Group {
         }
     }
 
-    /// Panics if it contradicts itself. Gives the timers it has set.
+    /// Panics if an invariant is violated. Returns the group's scheduled timers.
     pub(crate) fn check_invariants(&self) -> Vec<TimerId> {
         match self {
             Group::Classic(group) => group.check_invariants(),

@@ -1,6 +1,6 @@
-//! The groups of a machine with their offsets, and what requests do to them.
+//! The groups and offsets of one coordinator partition, with request dispatch and log replay.
 //!
-//! Invariants: who has offsets is a group; the bytes of the groups are counted.
+//! Invariants: every group ID that has offsets has a group entry, and the memory usage of every group is accounted for.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -20,49 +20,49 @@ use crate::request::{Heartbeat, JoinGroup, LeaveGroup, ListGroups, Request, Sync
 use crate::step::Step;
 use crate::timers::Timer;
 
-/// A member knows no more assignors: they are compared with each other.
+/// The maximum number of protocols in a JoinGroup request, because they are compared pairwise.
 const PROTOCOLS_MAX: usize = 100;
 
-/// One step of a start begins about so many groups and sessions: a fraction of a millisecond; those
-/// of one group together.
+/// The approximate number of groups and sessions started in one loading step, which takes under a millisecond. A
+/// group's sessions are never split across steps.
 const SESSIONS_A_STEP_MAX: usize = 1_000;
 
-/// A string in a record is no longer.
+/// The maximum length of a string in a record.
 pub(crate) const STRING_BYTES_MAX: usize = i16::MAX as usize;
 
-/// Groups by their ids, and their offsets.
+/// All groups of a coordinator partition, with their offsets.
 #[derive(Debug, Default)]
 pub(crate) struct Groups {
     pub(crate) by_id: BTreeMap<Arc<str>, Group>,
     pub(crate) offsets: Offsets,
-    /// What open transactions have committed.
+    /// Offsets committed by open transactions.
     pub(crate) pending: Pending,
-    /// When offsets are looked through for expired ones.
+    /// The timer for the next scan for expired offsets.
     pub(crate) retention_timer: Option<TimerId>,
-    /// When more offsets of deleted topics are removed, if not all were.
+    /// The timer that resumes an unfinished removal of deleted topics' offsets.
     pub(crate) deleted_timer: Option<TimerId>,
-    /// Where the look for expired offsets goes on, if it has begun.
+    /// The position of the scan for expired offsets, if one is in progress.
     pub(crate) expiring: Option<Spot>,
-    /// Where the removal of offsets of deleted topics goes on, if it has begun.
+    /// The position of the scan for offsets of deleted topics, if one is in progress.
     pub(crate) removing: Option<DeletionScan>,
-    /// The last of those whose sessions have begun, in the order of their ids.
+    /// The last group, in ID order, whose session timers have been started after loading.
     begun: Option<Arc<str>>,
-    /// What the groups take, about.
+    /// The estimated memory usage of the groups, excluding offsets.
     bytes: u64,
 }
 
 impl Groups {
-    /// What groups and offsets take, about.
+    /// Returns the estimated memory usage of groups and offsets.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes + self.offsets.bytes() + self.pending.bytes()
     }
 
-    /// A group.
+    /// Looks up a group by ID.
     pub(crate) fn find(&self, group: &str) -> Option<&Group> {
         self.by_id.get(group)
     }
 
-    /// Changes a group, if it is there, and counts what it takes then.
+    /// Modifies a group if it exists, and updates the memory accounting.
     pub(crate) fn change<R>(
         &mut self,
         group: &str,
@@ -75,7 +75,7 @@ impl Groups {
         Some(result)
     }
 
-    /// Changes a classic group, if it is there and one still.
+    /// Modifies a group if it exists and is a classic group.
     pub(crate) fn change_classic<R>(
         &mut self,
         group: &str,
@@ -87,14 +87,14 @@ impl Groups {
         })?
     }
 
-    /// Puts a group in, in the place of one of the same id.
+    /// Inserts a group, replacing any group with the same ID.
     pub(crate) fn insert(&mut self, id: Arc<str>, group: Group) {
         self.bytes += group.bytes();
         let old = self.by_id.insert(id, group);
         self.bytes -= old.map_or(0, |old| old.bytes());
     }
 
-    /// Takes a group out, with its timers. Its offsets are not touched.
+    /// Removes a group and cancels its timers. Its offsets are kept.
     pub(crate) fn forget(&mut self, step: &mut Step<'_>, id: &str) {
         if let Some(mut group) = self.by_id.remove(id) {
             self.bytes -= group.bytes();
@@ -102,12 +102,12 @@ impl Groups {
         }
     }
 
-    /// Whether a group has offsets, or may have when a transaction commits.
+    /// Returns whether a group has committed offsets, or pending offsets in an open transaction.
     pub(crate) fn has_offsets(&self, id: &str) -> bool {
         self.offsets.has(id) || self.pending.has_any(id)
     }
 
-    /// Takes out a group that only its offsets made one, once they are gone.
+    /// Removes a group that existed only to hold offsets, once it has none left.
     pub(crate) fn forget_if_nothing(&mut self, step: &mut Step<'_>, id: &str) {
         let nothing = |group: &Group| group.is_nothing();
         if !self.has_offsets(id) && self.by_id.get(id).is_some_and(nothing) {
@@ -115,20 +115,20 @@ impl Groups {
         }
     }
 
-    /// Makes a group without members, unless there is one.
+    /// Creates an empty group if none exists with this ID.
     pub(crate) fn ensure(&mut self, id: &Arc<str>) {
         if !self.by_id.contains_key(id) {
             self.insert(id.clone(), Group::Classic(ClassicGroup::new(id.clone())));
         }
     }
 
-    /// Whether there may be one group more.
+    /// Checks that the ID's length, the group limit and the memory budget allow a new group.
     pub(crate) fn may_create(&self, step: &Step<'_>, group: &str) -> Result<(), GroupError> {
         if group.len() > STRING_BYTES_MAX {
             Err(GroupError::InvalidGroupId)
         } else if self.by_id.len() >= step.config.groups_max {
             Err(GroupError::LimitReached(format!(
-                "The coordinator has {} groups, as many as it may have.",
+                "The coordinator has reached its limit of {} groups.",
                 self.by_id.len()
             )))
         } else {
@@ -137,7 +137,7 @@ impl Groups {
         }
     }
 
-    /// Takes a record of the log.
+    /// Applies a record from the log.
     pub(crate) fn replay(&mut self, record: &Record) -> Result<(), RecordError> {
         let Some(key) = Key::decode(&record.key)? else {
             return Ok(());
@@ -177,7 +177,7 @@ impl Groups {
         Ok(())
     }
 
-    /// Takes a record of an open transaction: offsets alone can be.
+    /// Applies a record of an open transaction. Only offset commits can be transactional.
     pub(crate) fn replay_pending(
         &mut self,
         record: &Record,
@@ -198,7 +198,7 @@ impl Groups {
         Ok(())
     }
 
-    /// A transaction ends: its offsets count, if it commits.
+    /// Completes a transaction, and applies its pending offsets if it commits.
     pub(crate) fn end_transaction(&mut self, producer_id: i64, commits: bool) {
         for ((group, topic, partition), value) in self.pending.end(producer_id, commits) {
             if let Some(value) = value {
@@ -208,7 +208,7 @@ impl Groups {
         }
     }
 
-    /// Takes out a group whose tombstone was read. Offsets that are left make it one again.
+    /// Removes a group whose tombstone was replayed. If it still has offsets, an empty group takes its place.
     pub(crate) fn drop_replayed(&mut self, id: &Arc<str>) {
         if let Some(old) = self.by_id.remove(id) {
             self.bytes -= old.bytes();
@@ -218,7 +218,7 @@ impl Groups {
         }
     }
 
-    /// As [`Groups::forget_if_nothing`], while no timer runs yet.
+    /// Like [`Groups::forget_if_nothing`], for use during replay when no timers are scheduled.
     fn drop_if_nothing(&mut self, id: &str) {
         let nothing = |group: &Group| group.is_nothing();
         if !self.has_offsets(id) && self.by_id.get(id).is_some_and(nothing) {
@@ -290,10 +290,10 @@ impl Groups {
             .chain([&join.protocol_type])
             .chain(&join.instance);
         if texts.any(|text| text.len() > STRING_BYTES_MAX) {
-            return Err(GroupError::InvalidRequest("A string is too long.".into()));
+            return Err(GroupError::InvalidRequest("A string exceeds the maximum length of 32767 bytes.".into()));
         }
         if join.protocols.len() > PROTOCOLS_MAX {
-            let why = format!("A member may name {PROTOCOLS_MAX} protocols at most.");
+            let why = format!("A member may list at most {PROTOCOLS_MAX} protocols.");
             return Err(GroupError::InvalidRequest(why));
         }
         if self.by_id.contains_key(&join.group) {
@@ -361,7 +361,7 @@ impl Groups {
         let waiting = self.pending.partitions(id);
         let waiting: Vec<_> = waiting.map(|(topic, of)| (topic.clone(), of)).collect();
         for (topic, partition) in waiting {
-            // Of offsets that count, too, there is a tombstone below.
+            // Partitions that also have a committed offset get their tombstone below.
             if self.offsets.find(id, &topic, partition).is_none() {
                 step.record(offset_tombstone(id, &topic, partition));
             }
@@ -373,7 +373,7 @@ impl Groups {
         Ok(())
     }
 
-    /// Begins the sessions of some groups; whether there are more.
+    /// Starts the session timers of the next slice of groups. Returns whether more may remain.
     pub(crate) fn begin_sessions(&mut self, step: &mut Step<'_>) -> bool {
         let mut begun = 0;
         while begun < SESSIONS_A_STEP_MAX {
@@ -393,15 +393,15 @@ impl Groups {
         true
     }
 
-    /// Starts to serve, after all records have been replayed.
+    /// Finishes loading after all records have been replayed.
     pub(crate) fn loaded(&mut self, step: &mut Step<'_>) {
         while self.begin_sessions(step) {}
         self.set_retention_timer(step, step.config.offsets_retention_check_ms.max(1));
-        // A topic may have been deleted just before the end, and made again since.
+        // A topic may have been deleted just before the last shutdown, and possibly re-created since.
         self.topics_deleted(step);
     }
 
-    /// Does what one timer is for.
+    /// Handles one expired timer.
     pub(crate) fn due(&mut self, step: &mut Step<'_>, id: TimerId, timer: &Timer) {
         match timer {
             Timer::Retention => self.expire(step),
@@ -422,7 +422,7 @@ impl Groups {
         }
     }
 
-    /// Records that rebuild groups and offsets: those behind `after`, until they have `bytes`.
+    /// Returns the snapshot records of groups and offsets after the cursor `after`, stopping once they reach `bytes`.
     pub(crate) fn snapshot_after(
         &self,
         after: Option<&SnapshotCursor>,
@@ -446,20 +446,20 @@ impl Groups {
         (records, None)
     }
 
-    /// Panics if they contradict themselves. Gives the timers that are set and who waits.
+    /// Panics if an invariant is violated. Returns the scheduled timers and the waiting requests.
     pub(crate) fn check_invariants(&self) -> (Vec<TimerId>, Vec<ReplyTo>) {
         self.offsets.check_invariants();
         self.pending.check_invariants();
         assert!(self.offsets.all_of(|id| self.by_id.contains_key(id)));
         let bytes: u64 = self.by_id.values().map(Group::bytes).sum();
-        assert_eq!(bytes, self.bytes, "bytes of groups");
+        assert_eq!(bytes, self.bytes, "memory accounting of groups is wrong");
         let own = [self.retention_timer, self.deleted_timer];
         let mut timers: Vec<TimerId> = own.into_iter().flatten().collect();
         let mut waiting = Vec::new();
         for (id, group) in &self.by_id {
             assert!(
                 !group.is_nothing() || self.has_offsets(id),
-                "{id} is nothing"
+                "group {id} has no record, members or offsets"
             );
             timers.extend(group.check_invariants());
             waiting.extend(group.waiting());
@@ -468,7 +468,7 @@ impl Groups {
     }
 }
 
-/// What members of a group that is not there are told.
+/// Returns the error for a member request to a group that does not exist.
 fn unknown(group: &str) -> GroupError {
     if group.is_empty() {
         GroupError::InvalidGroupId

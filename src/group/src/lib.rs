@@ -1,15 +1,15 @@
-//! The group coordinator: consumer groups of both protocols and their committed offsets, as a
-//! plain state machine.
+//! The group coordinator: a deterministic state machine for consumer groups of both protocols and their committed
+//! offsets.
 //!
-//! It is told the time and an event ([`Request`], a deadline, a change of topics) and answers with
-//! an [`Outcome`]: records for its partition of `__consumer_offsets`, and replies that may leave
-//! once those records are durable. It awaits nothing and owns no clock, socket, file or source of
-//! chance, and it knows nothing of the wire protocol. A machine is rebuilt from its records alone.
+//! It receives the current time and an event (a [`Request`], a timer or a topic change), and returns an [`Outcome`]:
+//! records for its partition of `__consumer_offsets`, and replies that may be sent once those records are durable. It
+//! is synchronous, has no clock, I/O or randomness, and does not depend on the wire protocol. Its state can be rebuilt
+//! from its records alone.
 //!
-//! Keys and values of the records are Kafka's own formats, so that Kafka's tools read them.
+//! Record keys and values use Kafka's formats, so Kafka's tools can read them.
 //!
-//! Sources: Kafka's group protocol (KIP-62, KIP-345, KIP-394, KIP-429, KIP-814) and the consumer
-//! rebalance protocol (KIP-848).
+//! Sources: Kafka's group protocol (KIP-62, KIP-345, KIP-394, KIP-429, KIP-814) and the consumer rebalance protocol
+//! (KIP-848).
 
 mod assignor;
 mod classic;
@@ -54,5 +54,5 @@ pub use request::{
     SyncGroup, TopicRef, WantedOffsets,
 };
 
-/// What one step comes to.
+/// The result of one step of the group coordinator.
 pub type Outcome = tailwater_coordinator::Outcome<Reply>;

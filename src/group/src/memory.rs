@@ -1,9 +1,9 @@
-//! What groups and offsets take in memory, about, and what is refused where there is no room.
+//! Estimates of the memory used by groups and offsets.
 //!
-//! Bound: a machine is told with each step how much more it may take ([`Room`]). What would be new (a
-//! group, a member, an offset of a partition that has none) is refused first; what is there may
-//! grow a little further, so that members of today still rebalance when no other may come. Offsets
-//! that take the place of others, and all that a log says, are always taken.
+//! Each step receives the remaining memory budget ([`tailwater_coordinator::Room`]). New groups, members and offsets
+//! are rejected first. Existing entries may grow slightly further, so current members can still rebalance when no new
+//! ones are admitted. Offsets that replace others of the same size, and records replayed from the log, are always
+//! accepted.
 
 use tailwater_coordinator::NoRoom;
 
@@ -12,32 +12,32 @@ use crate::error::GroupError;
 impl From<NoRoom> for GroupError {
     fn from(_: NoRoom) -> Self {
         GroupError::LimitReached(
-            "The coordinator has as many groups, members and offsets as its memory may hold."
+            "The coordinator has reached its memory limit for groups, members and offsets."
                 .into(),
         )
     }
 }
 
-/// A group besides its id and members: itself, its place among the others, its timers.
+/// The fixed overhead of a group, including its map entry and timers.
 pub(crate) const GROUP_BYTES: u64 = 1_024;
 
-/// A member besides what it told: itself, its places in the tables, its timers.
+/// The fixed overhead of a member, including its index entries and timers.
 pub(crate) const MEMBER_BYTES: u64 = 768;
 
-/// The offsets of a group besides those of each topic.
+/// The fixed overhead of a group's offset map.
 pub(crate) const COMMITTED_BYTES: u64 = 512;
 
-/// The offsets of a topic besides its name and each offset: a node of a tree.
+/// The fixed overhead of one topic in a group's offset map: a B-tree node.
 pub(crate) const TOPIC_BYTES: u64 = 768;
 
-/// An offset besides its metadata.
+/// The size of a committed offset, excluding its metadata.
 pub(crate) const OFFSET_BYTES: u64 = 144;
 
-/// So much metadata every offset may have, whether it has or not: it can still be committed with it
-/// when there is room for nothing else.
+/// The minimum metadata size charged for every offset, so that a commit with this much metadata succeeds even when the
+/// budget is exhausted.
 pub(crate) const METADATA_BYTES: u64 = 64;
 
-/// A group without members, by the length of its id.
+/// Returns the estimated memory usage of an empty group with this ID.
 pub(crate) fn group_bytes(id: &str) -> u64 {
     GROUP_BYTES + 2 * id.len() as u64
 }

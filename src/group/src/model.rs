@@ -1,11 +1,11 @@
-//! Random members, timeouts and crashes against the promises of a group.
+//! A randomized model test of classic groups, with membership changes, timeouts and crashes.
 //!
-//! Clients join, sync, show themselves, commit, vanish and come back; what the machine records
-//! becomes durable later, replies leave only then, and at any time the machine may be rebuilt from
-//! what is durable and a part of what is not. Always: each partition is owned by at most one member
-//! of a generation; a generation that was assigned is never followed by an older one; no offset
-//! whose commit was answered is lost; and (with [`Rig`]) the machine that the records make is the
-//! machine. At last, when nothing fails any more, all clients share all partitions.
+//! Clients join, sync, heartbeat, commit, disappear and return. Records become durable after a delay, and replies are
+//! delivered only then. At any time the coordinator may be rebuilt from the durable records plus a prefix of the rest.
+//!
+//! Invariants: each partition has at most one owner per generation, assigned generations never decrease, no
+//! acknowledged offset is lost, and replay reproduces the state (checked by [`Rig`]). Once faults stop, all clients
+//! must converge on an assignment that covers all partitions.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -31,7 +31,7 @@ impl Dice {
     }
 }
 
-/// What a client waits for.
+/// The kind of request that a client has in flight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Asked {
     Join,
@@ -46,7 +46,7 @@ struct Client {
     id: Arc<str>,
     old: bool,
     waits: Option<(ReplyTo, Asked)>,
-    /// Generation, and the members to assign to, if it leads.
+    /// The joined generation and, for the leader, the members to assign partitions to.
     joined: Option<(i32, Vec<Arc<str>>)>,
     owned: Option<Vec<u8>>,
 }
@@ -55,12 +55,12 @@ struct World {
     rig: Rig,
     dice: Dice,
     clients: Vec<Client>,
-    /// How many records are durable, and where each batch ends.
+    /// The number of durable records. `batches` holds the end position of each batch.
     durable: usize,
     batches: Vec<usize>,
-    /// Replies, each with how many records must be durable before it leaves.
+    /// Deferred replies, each with the number of records that must be durable before it is delivered.
     held: VecDeque<(usize, ReplyTo, Reply)>,
-    /// Who owned what in each generation.
+    /// The owner of each partition in each generation.
     owners: BTreeMap<(i32, u8), Arc<str>>,
     assigned: i32,
     committed: BTreeMap<u8, i64>,
@@ -104,7 +104,7 @@ impl World {
         });
     }
 
-    /// Holds what the machine answered until its records are durable.
+    /// Queues the coordinator's replies until their records are durable.
     fn collect(&mut self) {
         let len = self.rig.log.len();
         if self.batches.last() != Some(&len) {
@@ -170,7 +170,7 @@ impl World {
                 let (generation, _) = client.joined.clone().unwrap();
                 assert!(
                     generation >= self.assigned,
-                    "generation {generation} goes back"
+                    "generation decreased to {generation}"
                 );
                 self.assigned = generation;
                 for partition in &synced.assignment {
@@ -192,7 +192,7 @@ impl World {
             }
             (_, Reply::Synced(Err(error)) | Reply::Heartbeat(Err(error))) => error,
             (_, Reply::Committed(results)) => results[0].clone().unwrap_err(),
-            (asked, reply) => panic!("{asked:?} was answered with {reply:?}"),
+            (asked, reply) => panic!("unexpected reply to {asked:?}: {reply:?}"),
         };
         match error {
             GroupError::RebalanceInProgress | GroupError::IllegalGeneration => client.joined = None,
@@ -200,12 +200,12 @@ impl World {
                 client.id = "".into();
                 client.joined = None;
             }
-            error => panic!("{asked:?} was refused: {error:?}"),
+            error => panic!("{asked:?} was rejected: {error:?}"),
         }
         client.owned = None;
     }
 
-    /// Lets a client do what it would do next.
+    /// Sends a client's next request.
     fn act(&mut self, at: usize) {
         let client = &self.clients[at];
         if client.waits.is_some() {
@@ -276,7 +276,7 @@ impl World {
         }
     }
 
-    /// A client vanishes, without a word or with one; a static one may come back at once.
+    /// Stops a client, with or without LeaveGroup. A static member may restart immediately.
     fn stop_client(&mut self, at: usize) {
         let client = self.clients.remove(at);
         if let Some((to, _)) = client.waits {
@@ -310,7 +310,7 @@ impl World {
             let kept = self.rig.offset("g", "alpha", i32::from(partition));
             assert!(
                 kept >= offset,
-                "offset {offset} of {partition} is lost: {kept}"
+                "offset {offset} of partition {partition} was lost; found {kept}"
             );
         }
     }
@@ -343,12 +343,12 @@ impl World {
         }
     }
 
-    /// Nothing fails any more: everybody must find to everybody.
+    /// Runs without faults and asserts that the group converges.
     fn settle(&mut self) {
         if self.clients.is_empty() {
             self.start_client();
         }
-        // Long enough for every old session, join and sync to end.
+        // Run long enough for every stale session, join and sync to time out.
         for _ in 0..200 {
             for at in 0..self.clients.len() {
                 self.act(at);
@@ -360,13 +360,13 @@ impl World {
         let mut shared: Vec<u8> = Vec::new();
         let mut generations = Vec::new();
         for client in &self.clients {
-            shared.extend(client.owned.as_ref().expect("a share for everybody"));
+            shared.extend(client.owned.as_ref().expect("every client must have an assignment"));
             generations.push(client.joined.as_ref().map(|(generation, _)| *generation));
         }
         shared.sort_unstable();
         assert_eq!(shared, (0..PARTITIONS).collect::<Vec<u8>>());
         generations.dedup();
-        assert_eq!(generations.len(), 1, "one generation");
+        assert_eq!(generations.len(), 1, "all clients must be in the same generation");
         assert_eq!(self.rig.state("g"), "Stable");
     }
 }
@@ -393,10 +393,10 @@ fn members_that_come_and_go_and_machines_that_crash_keep_every_promise() {
     }
     assert!(
         generations > 150,
-        "{generations} generations are too few to mean anything"
+        "insufficient coverage: only {generations} generations"
     );
     assert!(
         committed > 50,
-        "{committed} partitions with commits are too few"
+        "insufficient coverage: only {committed} partitions with commits"
     );
 }

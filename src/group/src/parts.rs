@@ -1,55 +1,54 @@
-//! The records that rebuild a machine, one after the other, so that a snapshot can stop behind any of
-//! them and go on later.
+//! Positions in the sequence of snapshot records, so that a snapshot can pause after any record and resume later.
 //!
-//! Invariant: the order of what a group is made of never changes, and a record that stays the same
-//! while a snapshot is made is given once. What changes meanwhile is in the log since the snapshot
-//! was begun, whatever was given of it.
+//! Invariant: a group's records have a fixed order, and a record that does not change during the snapshot is emitted
+//! exactly once. Any record that does change is also in the log after the snapshot's starting offset, regardless of
+//! which version the snapshot emitted.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// What a group is made of, in the order of a snapshot. Of what there are several, each has a key.
+/// The kinds of a group's records, in snapshot order. Within a section, records are ordered by key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Section {
-    /// Before all.
+    /// The position before the first record.
     Start,
-    /// What members of the new protocol have told.
+    /// The metadata of consumer-protocol members.
     Told,
-    /// The epoch of a group of the new protocol.
+    /// The epoch of a consumer-protocol group.
     Epoch,
     Regex,
     Target,
     TargetEpoch,
-    /// What members of the new protocol have.
+    /// The current assignments of consumer-protocol members.
     Current,
-    /// A classic group.
+    /// The record of a classic group.
     Classic,
     Offset,
 }
 
-/// A place behind one record of a group.
+/// The snapshot position just after one of a group's records.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Bookmark {
     section: Section,
-    /// A member, an expression or a topic; empty where there is but one record.
+    /// A member ID, regular expression or topic name. Empty in a section with a single record.
     key: Arc<str>,
-    /// Of offsets.
+    /// The partition, in the offset section.
     partition: i32,
 }
 
 impl Bookmark {
-    /// Before all records of a group.
+    /// Returns the position before a group's first record.
     pub(crate) fn start() -> Bookmark {
         Bookmark::of(Section::Start)
     }
 
-    /// Behind the one record of a section.
+    /// Returns the position after a single-record section.
     pub(crate) fn of(section: Section) -> Bookmark {
         Bookmark::at(section, &Arc::from(""))
     }
 
-    /// Behind the record of that key.
+    /// Returns the position after the record with this key.
     pub(crate) fn at(section: Section, key: &Arc<str>) -> Bookmark {
         Bookmark {
             section,
@@ -58,7 +57,7 @@ impl Bookmark {
         }
     }
 
-    /// Behind the offset of a partition.
+    /// Returns the position after a partition's offset record.
     pub(crate) fn offset(topic: &Arc<str>, partition: i32) -> Bookmark {
         Bookmark {
             partition,
@@ -66,17 +65,17 @@ impl Bookmark {
         }
     }
 
-    /// Whether the one record of a section is still to come.
+    /// Returns whether this position precedes `section`.
     pub(crate) fn is_before(&self, section: Section) -> bool {
         self.section < section
     }
 
-    /// The topic and partition that it is behind, if it is behind an offset.
+    /// Returns the topic and partition if this position is after an offset record.
     pub(crate) fn behind_offset(&self) -> Option<(&str, i32)> {
         (self.section == Section::Offset).then_some((&*self.key, self.partition))
     }
 
-    /// What of a section is still to come.
+    /// Returns the entries of a section that come after this position.
     pub(crate) fn rest<'a, V>(
         &self,
         section: Section,
@@ -92,7 +91,7 @@ impl Bookmark {
     }
 }
 
-/// Where a snapshot goes on: in the midst of a group, or behind it.
+/// The position from which a snapshot resumes, within or at the end of a group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotCursor {
     pub(crate) group: Arc<str>,
@@ -125,7 +124,7 @@ mod tests {
             let last = some.last().map_or(0, Record::bytes);
             assert!(
                 bytes - last < 4_096,
-                "a step ends with the record that fills it"
+                "a chunk must end with the record that reaches the size limit"
             );
             records.extend(some);
             steps += 1;

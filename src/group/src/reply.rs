@@ -1,4 +1,4 @@
-//! What a coordinator answers.
+//! The group coordinator's replies.
 
 use std::sync::Arc;
 
@@ -8,32 +8,32 @@ use uuid::Uuid;
 use crate::error::GroupError;
 use crate::request::TopicRef;
 
-/// The reply to a [`Request`](crate::Request), of the variant of the same name.
+/// The reply to a [`Request`](crate::Request). Each request variant has a corresponding reply variant.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Reply {
-    /// To `Join`. An error may come with the member's id.
+    /// The reply to `Join`. An error includes a member ID, which may be empty.
     Joined(Result<Joined, (GroupError, Arc<str>)>),
-    /// To `Sync`.
+    /// The reply to `Sync`.
     Synced(Result<Synced, GroupError>),
-    /// To `Heartbeat`.
+    /// The reply to `Heartbeat`.
     Heartbeat(Result<(), GroupError>),
-    /// To `Leave`: of the group, or of each member in the order of the request.
+    /// The reply to `Leave`: a group-level error, or one result per member in request order.
     Left(Result<Vec<MemberResult>, GroupError>),
-    /// To `Commit`: of each offset, in the order of the request.
+    /// The reply to `Commit`: one result per offset in request order.
     Committed(Vec<Result<(), GroupError>>),
-    /// To `Fetch`.
+    /// The reply to `Fetch`.
     Fetched(Result<FetchedOffsets, GroupError>),
-    /// To `DeleteOffsets`: of each partition, in the order of the request.
+    /// The reply to `DeleteOffsets`: one result per partition in request order.
     OffsetsDeleted(Result<Vec<Result<(), GroupError>>, GroupError>),
-    /// To `Describe`.
+    /// The reply to `Describe`.
     Described(Result<Description, GroupError>),
-    /// To `List`.
+    /// The reply to `List`.
     Listed(Vec<Listed>),
-    /// To `Delete`.
+    /// The reply to `Delete`.
     Deleted(Result<(), GroupError>),
-    /// To `ConsumerHeartbeat`.
+    /// The reply to `ConsumerHeartbeat`.
     ConsumerHeartbeat(Result<ConsumerHeartbeatReply, GroupError>),
-    /// To `ConsumerDescribe`.
+    /// The reply to `ConsumerDescribe`.
     ConsumerDescribed(Result<ConsumerDescription, GroupError>),
 }
 
@@ -68,7 +68,7 @@ impl Reply {
         }
     }
 
-    /// Whether a bound of the machine is why all of it, or a part, was refused.
+    /// Returns whether a coordinator-wide limit caused all or part of the request to be rejected.
     pub fn is_at_limit(&self) -> bool {
         match self {
             Reply::Joined(Err((error, _)))
@@ -83,62 +83,62 @@ impl Reply {
     }
 }
 
-/// A join that succeeded.
+/// The result of a successful JoinGroup.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Joined {
     /// The group's generation.
     pub generation: i32,
     /// The group's protocol type.
     pub protocol_type: Option<Arc<str>>,
-    /// The assignor all members have.
+    /// The selected protocol (assignor).
     pub protocol_name: Option<Arc<str>>,
-    /// The member that assigns.
+    /// The leader's member ID.
     pub leader: Arc<str>,
-    /// Whether the leader need not assign.
+    /// Whether the leader must skip computing the assignment (KIP-814).
     pub skip_assignment: bool,
-    /// The member that joined.
+    /// The ID of the member that joined.
     pub member: Arc<str>,
-    /// All members, for the leader; empty for others.
+    /// All members if the recipient is the leader, otherwise empty.
     pub members: Vec<JoinedMember>,
 }
 
-/// A member as the leader sees it.
+/// A member in the leader's JoinGroup response.
 #[derive(Debug, Clone, PartialEq)]
 pub struct JoinedMember {
-    /// Its id.
+    /// The member ID.
     pub member: Arc<str>,
-    /// A static member's id.
+    /// The instance ID of a static member.
     pub instance: Option<Arc<str>>,
-    /// What it told for the chosen assignor.
+    /// The member's metadata for the selected protocol.
     pub metadata: Bytes,
 }
 
-/// A sync that succeeded.
+/// The result of a successful SyncGroup.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Synced {
     /// The group's protocol type.
     pub protocol_type: Option<Arc<str>>,
-    /// The chosen assignor.
+    /// The selected protocol (assignor).
     pub protocol_name: Option<Arc<str>>,
-    /// What the leader gave the member.
+    /// The member's assignment from the leader.
     pub assignment: Bytes,
 }
 
-/// What became of one that leaves.
+/// The LeaveGroup result for one member.
 #[derive(Debug, Clone, PartialEq)]
 pub struct MemberResult {
-    /// As asked.
+    /// The member ID from the request.
     pub member: Arc<str>,
-    /// As asked.
+    /// The instance ID from the request.
     pub instance: Option<Arc<str>>,
-    /// What became of it.
+    /// Whether the member was removed.
     pub result: Result<(), GroupError>,
 }
 
 /// Offsets of a group, by topic.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct FetchedOffsets {
-    /// In the order of the request; by name where all were asked for.
+    /// The topics in request order, or sorted by name if all were requested.
     pub topics: Vec<(TopicRef, Vec<FetchedOffset>)>,
 }
 
@@ -147,26 +147,26 @@ pub struct FetchedOffsets {
 pub struct FetchedOffset {
     /// The partition.
     pub partition: i32,
-    /// The offset: -1 where none was committed.
+    /// The offset, or -1 if none was committed.
     pub offset: i64,
-    /// The leader epoch committed with it; -1 if none.
+    /// The committed leader epoch, or -1 if absent.
     pub leader_epoch: i32,
-    /// The metadata committed with it; empty where nothing was committed.
+    /// The committed metadata, which is empty if no offset was committed.
     pub metadata: Option<Arc<str>>,
-    /// Why there is none.
+    /// The partition-level error, if any.
     pub error: Option<GroupError>,
 }
 
-/// A group as ListGroups shows it.
+/// One entry of a ListGroups response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listed {
-    /// Its id.
+    /// The group ID.
     pub group: Arc<str>,
-    /// Its protocol type; empty if it has none.
+    /// The protocol type, or empty if the group has none.
     pub protocol_type: Arc<str>,
-    /// Kafka's name of its state.
+    /// Kafka's name for the group state.
     pub state: &'static str,
-    /// Kafka's name of its type.
+    /// Kafka's name for the group type.
     pub kind: &'static str,
 }
 
@@ -185,64 +185,64 @@ impl Listed {
     ];
 }
 
-/// A group as DescribeGroups shows it.
+/// One entry of a DescribeGroups response.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Description {
-    /// Kafka's name of the state.
+    /// Kafka's name for the group state.
     pub state: &'static str,
     /// The protocol type.
     pub protocol_type: Arc<str>,
-    /// The chosen assignor; empty while there is none.
+    /// The selected protocol, or empty if there is none.
     pub protocol: Arc<str>,
     /// The members.
     pub members: Vec<ClassicMember>,
 }
 
-/// A member as DescribeGroups shows it.
+/// A member in a DescribeGroups response.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ClassicMember {
-    /// Its id.
+    /// The member ID.
     pub member: Arc<str>,
-    /// A static member's id.
+    /// The instance ID of a static member.
     pub instance: Option<Arc<str>>,
-    /// Its client id.
+    /// The client ID.
     pub client_id: Arc<str>,
-    /// Its address.
+    /// The client's address.
     pub client_host: Arc<str>,
-    /// What it told for the chosen assignor.
+    /// The member's metadata for the selected protocol.
     pub metadata: Bytes,
-    /// What it was given.
+    /// The member's assignment.
     pub assignment: Bytes,
 }
 
 /// Partitions of a topic.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TopicAssignment {
-    /// The topic.
+    /// The topic ID.
     pub topic: Uuid,
-    /// Its name, where the reply has one.
+    /// The topic name.
     pub name: Arc<str>,
     /// The partitions, ascending.
     pub partitions: Vec<i32>,
 }
 
-/// A heartbeat of the new protocol that succeeded.
+/// The result of a successful ConsumerGroupHeartbeat.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConsumerHeartbeatReply {
     /// The member's id.
     pub member: Arc<str>,
-    /// Its epoch.
+    /// The member epoch.
     pub member_epoch: i32,
-    /// When to come again, in milliseconds.
+    /// The heartbeat interval in milliseconds.
     pub heartbeat_interval_ms: i32,
-    /// What it has now; none if unchanged.
+    /// The member's assignment, or `None` if it is unchanged.
     pub assignment: Option<Vec<(Uuid, Vec<i32>)>>,
 }
 
-/// A group as ConsumerGroupDescribe shows it.
+/// One entry of a ConsumerGroupDescribe response.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ConsumerDescription {
-    /// Kafka's name of the state.
+    /// Kafka's name for the group state.
     pub state: &'static str,
     /// The group's epoch.
     pub group_epoch: i32,
@@ -254,30 +254,30 @@ pub struct ConsumerDescription {
     pub members: Vec<ConsumerMember>,
 }
 
-/// A member as ConsumerGroupDescribe shows it.
+/// A member in a ConsumerGroupDescribe response.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ConsumerMember {
-    /// Its id.
+    /// The member ID.
     pub member: Arc<str>,
-    /// A static member's id.
+    /// The instance ID of a static member.
     pub instance: Option<Arc<str>>,
-    /// Its rack.
+    /// The member's rack.
     pub rack: Option<Arc<str>>,
-    /// Its epoch.
+    /// The member epoch.
     pub member_epoch: i32,
-    /// Its client id.
+    /// The client ID.
     pub client_id: Arc<str>,
-    /// Its address.
+    /// The client's address.
     pub client_host: Arc<str>,
-    /// Topics by name.
+    /// The subscribed topic names.
     pub topic_names: Vec<Arc<str>>,
-    /// Topics by regular expression.
+    /// The subscribed topic regular expression.
     pub topic_regex: Option<Arc<str>>,
-    /// What it has.
+    /// The current assignment.
     pub assignment: Vec<TopicAssignment>,
-    /// What it is to have.
+    /// The target assignment.
     pub target: Vec<TopicAssignment>,
-    /// Whether it speaks the classic protocol.
+    /// Whether the member uses the classic protocol.
     pub classic: bool,
 }
 

@@ -1,5 +1,5 @@
-//! What a coordinator is asked. One variant an API; a request about several groups is split by
-//! the caller, since they may have several coordinators.
+//! The group coordinator's requests, with one variant per API. The caller splits a request that names several groups,
+//! because they may have different coordinators.
 
 use std::sync::Arc;
 
@@ -19,25 +19,25 @@ pub enum Request {
     Leave(LeaveGroup),
     /// OffsetCommit.
     Commit(CommitOffsets),
-    /// OffsetFetch, of one group.
+    /// OffsetFetch for one group.
     Fetch(FetchOffsets),
     /// OffsetDelete.
     DeleteOffsets(DeleteOffsets),
-    /// DescribeGroups, of one group.
+    /// DescribeGroups for one group.
     Describe(Arc<str>),
-    /// ListGroups, over all groups of the machine.
+    /// ListGroups over all groups of this coordinator partition.
     List(ListGroups),
-    /// DeleteGroups, of one group.
+    /// DeleteGroups for one group.
     Delete(Arc<str>),
     /// ConsumerGroupHeartbeat.
     ConsumerHeartbeat(ConsumerHeartbeat),
-    /// ConsumerGroupDescribe, of one group.
+    /// ConsumerGroupDescribe for one group.
     ConsumerDescribe(Arc<str>),
 }
 
 impl Request {
-    /// Whether it may write records. A heartbeat of the new protocol may, too, but does not while
-    /// nothing can be written ([`crate::Moment::is_full`]).
+    /// Returns whether the request is treated as a write. ConsumerGroupHeartbeat is not, because it skips its writes
+    /// while the disk is full ([`tailwater_coordinator::Moment::is_full`]).
     pub const fn may_write(&self) -> bool {
         match self {
             Request::Join(_)
@@ -56,12 +56,12 @@ impl Request {
     }
 }
 
-/// Who asks, as descriptions of a group show it.
+/// The client that sent a request, as shown in group descriptions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// The request header's client id; empty if there is none.
+    /// The client ID from the request header, or empty if absent.
     pub client_id: Arc<str>,
-    /// The address it comes from, as Kafka prints it: `/127.0.0.1`.
+    /// The client's address in Kafka's format, such as `/127.0.0.1`.
     pub client_host: Arc<str>,
 }
 
@@ -70,25 +70,25 @@ pub struct Identity {
 pub struct JoinGroup {
     /// The group.
     pub group: Arc<str>,
-    /// Who asks.
+    /// The client that sent the request.
     pub identity: Identity,
-    /// Empty at a first join.
+    /// The member ID, or empty on the first join.
     pub member: Arc<str>,
-    /// A static member's id.
+    /// The instance ID of a static member.
     pub instance: Option<Arc<str>>,
-    /// `consumer`, `connect` or whatever the application says.
+    /// The protocol type, such as `consumer` or `connect`.
     pub protocol_type: Arc<str>,
-    /// The member's assignors in its order of preference, each with what it tells the leader.
+    /// The supported protocols in order of preference, each with its metadata for the leader.
     pub protocols: Vec<(Arc<str>, Bytes)>,
-    /// In milliseconds.
+    /// The session timeout in milliseconds.
     pub session_timeout_ms: i32,
-    /// In milliseconds; version 0 has none, and means the session timeout.
+    /// The rebalance timeout in milliseconds. Version 0 uses the session timeout.
     pub rebalance_timeout_ms: i32,
-    /// From version 4 on a dynamic member is told its id first (KIP-394).
+    /// Whether a new dynamic member must first obtain a member ID (version 4 and later, KIP-394).
     pub needs_known_member: bool,
-    /// From version 9 on a leader that comes back may be told not to assign (KIP-814).
+    /// Whether a returning static leader supports skipping the assignment (version 9 and later, KIP-814).
     pub can_skip_assignment: bool,
-    /// Why it joins; for logs.
+    /// The reason for joining, for logging.
     pub reason: Option<Arc<str>>,
     /// Whether its subscription names a topic that the requester may not describe. Irrelevant to a
     /// classic group, but a consumer group's assignments would reveal whether the topic exists.
@@ -100,17 +100,17 @@ pub struct JoinGroup {
 pub struct SyncGroup {
     /// The group.
     pub group: Arc<str>,
-    /// The generation joined.
+    /// The generation that the member joined.
     pub generation: i32,
     /// The member.
     pub member: Arc<str>,
-    /// A static member's id.
+    /// The instance ID of a static member.
     pub instance: Option<Arc<str>>,
-    /// From version 5 on: checked against the group's.
+    /// The protocol type, which must match the group's (version 5 and later).
     pub protocol_type: Option<Arc<str>>,
-    /// From version 5 on: checked against the group's.
+    /// The protocol name, which must match the group's (version 5 and later).
     pub protocol_name: Option<Arc<str>>,
-    /// From the leader: what each member gets.
+    /// Each member's assignment. Sent only by the leader.
     pub assignments: Vec<(Arc<str>, Bytes)>,
 }
 
@@ -119,11 +119,11 @@ pub struct SyncGroup {
 pub struct Heartbeat {
     /// The group.
     pub group: Arc<str>,
-    /// The generation the member is in.
+    /// The member's generation.
     pub generation: i32,
     /// The member.
     pub member: Arc<str>,
-    /// A static member's id.
+    /// The instance ID of a static member.
     pub instance: Option<Arc<str>>,
 }
 
@@ -132,27 +132,27 @@ pub struct Heartbeat {
 pub struct LeaveGroup {
     /// The group.
     pub group: Arc<str>,
-    /// Who leaves: one before version 3.
+    /// The members to remove. Exactly one before version 3.
     pub members: Vec<LeavingMember>,
 }
 
-/// One that leaves.
+/// A member in a LeaveGroup request.
 #[derive(Debug, Clone, PartialEq)]
 pub struct LeavingMember {
-    /// The member; may be empty for a static one.
+    /// The member ID, which may be empty for a static member.
     pub member: Arc<str>,
-    /// A static member's id.
+    /// The instance ID of a static member.
     pub instance: Option<Arc<str>>,
-    /// Why; for logs.
+    /// The reason for leaving, for logging.
     pub reason: Option<Arc<str>>,
 }
 
-/// A topic as a request names it.
+/// A reference to a topic in a request.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TopicRef {
-    /// By name.
+    /// A topic name.
     Name(Arc<str>),
-    /// By id, in the versions that have it.
+    /// A topic ID, in the versions that support it.
     Id(Uuid),
 }
 
@@ -161,30 +161,30 @@ pub enum TopicRef {
 pub struct CommitOffsets {
     /// The group.
     pub group: Arc<str>,
-    /// The generation, or in the new protocol the member's epoch; negative from who is in no group.
+    /// The generation, or the member epoch in the consumer protocol. Negative for a non-member.
     pub generation_or_epoch: i32,
-    /// The member; empty from who is in no group.
+    /// The member ID, or empty for a non-member.
     pub member: Arc<str>,
-    /// A static member's id.
+    /// The instance ID of a static member.
     pub instance: Option<Arc<str>>,
-    /// Versions 2 to 4: how long to keep the offsets; none means as the broker does.
+    /// The retention time (versions 2 to 4), or `None` for the broker's default.
     pub retention_ms: Option<i64>,
-    /// From version 9 on: a member of the new protocol may commit with this request.
+    /// Whether the request version supports member epochs (version 9 and later), as consumer-protocol members require.
     pub knows_epochs: bool,
-    /// The transaction of offsets that count once that commits.
+    /// The transaction, if the offsets take effect only when it commits.
     pub transaction: Option<OfTransaction>,
-    /// What to commit.
+    /// The offsets to commit.
     pub offsets: Vec<OffsetToCommit>,
 }
 
-/// The transaction that offsets are committed with.
+/// The transaction that an offset commit belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OfTransaction {
-    /// The producer's id.
+    /// The producer ID.
     pub producer_id: i64,
-    /// Its epoch.
+    /// The producer epoch.
     pub epoch: i16,
-    /// The number that the transaction's coordinator has given it.
+    /// The guard value with which the transaction coordinator identifies the transaction.
     pub token: u64,
 }
 
@@ -197,33 +197,33 @@ pub struct OffsetToCommit {
     pub partition: i32,
     /// The next offset to read.
     pub offset: i64,
-    /// The leader epoch of the record before; -1 if not known.
+    /// The leader epoch of the last consumed record, or -1 if unknown.
     pub leader_epoch: i32,
-    /// Whatever the application wants to keep with it.
+    /// The application's commit metadata.
     pub metadata: Option<Arc<str>>,
 }
 
-/// OffsetFetch of one group, all versions.
+/// OffsetFetch for one group, all versions.
 #[derive(Debug, Clone, PartialEq)]
 pub struct FetchOffsets {
     /// The group.
     pub group: Arc<str>,
-    /// From version 9 on: the member that asks.
+    /// The requesting member's ID (version 9 and later).
     pub member: Option<Arc<str>>,
-    /// From version 9 on: its epoch; negative if it does not say.
+    /// The member epoch (version 9 and later), or negative if absent.
     pub member_epoch: i32,
-    /// Which offsets.
+    /// The offsets to fetch.
     pub wanted: WantedOffsets,
-    /// Whether offsets that a transaction may still change are to be refused.
+    /// Whether partitions with pending transactional offsets must return an error.
     pub require_stable: bool,
 }
 
-/// Which offsets to fetch.
+/// The partitions selected by an OffsetFetch.
 #[derive(Debug, Clone, PartialEq)]
 pub enum WantedOffsets {
-    /// All of the group.
+    /// All partitions for which the group has offsets.
     All,
-    /// Of these partitions, in this order.
+    /// These partitions, in this order.
     Of(Vec<(TopicRef, Vec<i32>)>),
 }
 
@@ -232,11 +232,11 @@ pub enum WantedOffsets {
 pub struct DeleteOffsets {
     /// The group.
     pub group: Arc<str>,
-    /// Which, in this order.
+    /// The partitions by topic name. Results use the same order.
     pub topics: Vec<(Arc<str>, Vec<i32>)>,
 }
 
-/// ListGroups: filters, where empty means all; compared without regard to case.
+/// The filters of ListGroups. Matching ignores case, and an empty filter matches everything.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ListGroups {
     /// Kafka's names of states, such as `Stable`.
@@ -250,27 +250,27 @@ pub struct ListGroups {
 pub struct ConsumerHeartbeat {
     /// The group.
     pub group: Arc<str>,
-    /// Who asks.
+    /// The client that sent the request.
     pub identity: Identity,
-    /// The member; version 0 lets the coordinator choose it by an empty one.
+    /// The member ID. In version 0, an empty ID lets the coordinator generate one.
     pub member: Arc<str>,
-    /// 0 joins, -1 leaves, -2 leaves for a while as a static member.
+    /// The member epoch: 0 to join, -1 to leave, -2 for a static member to leave temporarily.
     pub member_epoch: i32,
-    /// A static member's id.
+    /// The instance ID of a static member.
     pub instance: Option<Arc<str>>,
     /// The member's rack.
     pub rack: Option<Arc<str>>,
-    /// In milliseconds; -1 if unchanged.
+    /// The rebalance timeout in milliseconds, or -1 if unchanged.
     pub rebalance_timeout_ms: i32,
-    /// The topics by name; none if unchanged.
+    /// The subscribed topic names, or `None` if unchanged.
     pub topic_names: Option<Vec<Arc<str>>>,
-    /// The topics by regular expression (RE2); none if unchanged, empty for none.
+    /// The subscribed regular expression (RE2). `None` if unchanged, and empty to remove it.
     pub topic_regex: Option<Arc<str>>,
-    /// The assignor; none if unchanged.
+    /// The server-side assignor, or `None` if unchanged.
     pub assignor: Option<Arc<str>>,
-    /// What the member owns; none if unchanged since its last heartbeat.
+    /// The partitions that the member owns, or `None` if unchanged since its last heartbeat.
     pub owned: Option<Vec<(Uuid, Vec<i32>)>>,
-    /// Whether the coordinator must choose the member's id (version 0).
+    /// Whether the member ID may be empty on a join (version 0).
     pub may_lack_member: bool,
     /// Identifies the requester's permissions; `None` if it may describe every topic. Members share
     /// the matches of a regular expression only if they have the same scope.

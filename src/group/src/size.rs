@@ -1,8 +1,8 @@
-//! What one request may have written: its records go into one batch, and a batch has a bound.
+//! Limits the size of the records that one request writes, because they must fit in one batch.
 //!
-//! Kafka tries, and refuses what the log refuses. Here the machine would be ahead of its log and
-//! have to be read anew, with all its groups: so what is too large is refused before anything of
-//! it is taken, with the code that Kafka answers then.
+//! Kafka attempts the append and returns the log's error. Here a failed append would leave the state machine ahead of
+//! its log and force a reload of all its groups. Oversized requests are therefore rejected before any state changes,
+//! with the same error code as in Kafka.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::reply::Reply;
 use crate::request::{CommitOffsets, ConsumerHeartbeat, JoinGroup, Request, SyncGroup, TopicRef};
 use crate::step::Step;
 
-/// What a committed offset takes as a record, besides its names.
+/// The size of an offset record, excluding group ID, topic name and metadata.
 const OFFSET_BYTES: u64 = 64;
 
 fn sum(lengths: impl Iterator<Item = usize>) -> u64 {
@@ -44,7 +44,7 @@ fn matched(heartbeat: &ConsumerHeartbeat) -> u64 {
 fn committed(commit: &CommitOffsets, step: &Step<'_>) -> u64 {
     let offsets = commit.offsets.iter().map(|offset| {
         let metadata = offset.metadata.as_ref().map_or(0, |text| text.len());
-        // What is longer is refused by itself, and not written.
+        // An offset with longer metadata is rejected individually and never written.
         let metadata = metadata.min(4 * step.config.offset_metadata_max);
         let topic = match &offset.topic {
             TopicRef::Name(name) => name.len(),
@@ -56,7 +56,7 @@ fn committed(commit: &CommitOffsets, step: &Step<'_>) -> u64 {
 }
 
 impl Groups {
-    /// Refuses what could not be written in one batch. Says whether it did.
+    /// Rejects a request whose records would not fit in one batch. Returns whether it was rejected.
     pub(crate) fn refuse_too_large(
         &self,
         step: &mut Step<'_>,
@@ -64,7 +64,7 @@ impl Groups {
         request: &Request,
     ) -> bool {
         let max = step.config.batch_bytes_max;
-        // Whether something new does not fit beside the group's other members. Nothing new always does.
+        // Checks whether `new` bytes overflow the batch together with the other members. Zero new bytes always fit.
         let too_large = |new: u64, group: &str, member: &str, instance: &Option<Arc<str>>| {
             let group = self.find(group);
             let beside = group.map_or(0, |group| group.bytes_beside(member, instance.as_ref()));

@@ -1,4 +1,4 @@
-//! One step of a machine: what it is told, and what it comes to.
+//! The inputs and accumulated result of one step of the group coordinator.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,21 +10,22 @@ use crate::config::GroupConfig;
 use crate::reply::Reply;
 use crate::timers::Timers;
 
-/// What a group sees of its machine while it handles one event.
+/// The coordinator state that a group can access while it handles one event.
 pub(crate) struct Step<'a> {
     pub(crate) moment: &'a Moment,
     pub(crate) config: &'a GroupConfig,
     pub(crate) topics: &'a dyn Topics,
     pub(crate) timers: &'a mut Timers,
-    /// Askers whose replies wait for other members. Two a member at most: its join and its sync.
+    /// Requests whose replies are deferred until other members act. At most two per member: one JoinGroup and one
+    /// SyncGroup.
     pub(crate) parked: &'a mut BTreeSet<ReplyTo>,
-    /// How much more the machine may take.
+    /// The remaining memory budget.
     pub(crate) room: Room,
     pub(crate) outcome: Outcome,
 }
 
 impl Step<'_> {
-    /// When `ms` milliseconds will have gone by.
+    /// Returns the deadline `ms` milliseconds from now.
     pub(crate) fn after_ms(&self, ms: i32) -> Duration {
         self.moment.now + Duration::from_millis(u64::try_from(ms).unwrap_or(0))
     }
@@ -34,18 +35,18 @@ impl Step<'_> {
         self.outcome.records.push(record);
     }
 
-    /// Answers whoever asked just now.
+    /// Replies to the current request.
     pub(crate) fn reply(&mut self, to: ReplyTo, reply: Reply) {
         self.outcome.replies.push((to, reply));
     }
 
-    /// Lets an asker wait.
+    /// Defers the reply to a request.
     pub(crate) fn park(&mut self, to: ReplyTo) {
         let fresh = self.parked.insert(to);
-        debug_assert!(fresh, "a reply's number is used once");
+        debug_assert!(fresh, "reply IDs must be unique");
     }
 
-    /// Answers an asker that waited, unless it has gone.
+    /// Completes a deferred request, unless it was cancelled.
     pub(crate) fn answer(&mut self, to: ReplyTo, reply: Reply) {
         if self.parked.remove(&to) {
             self.outcome.replies.push((to, reply));

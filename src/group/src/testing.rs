@@ -1,5 +1,5 @@
-//! A machine with a clock, a log and topics to test it with. After each step the machine must be
-//! consistent, and one that is rebuilt from the log must have the same snapshot.
+//! A test harness for the group coordinator, with a simulated clock, log and topics. After every step the invariants
+//! must hold, and replaying the log must produce the same snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -51,7 +51,7 @@ pub(crate) fn resolve(
     })
 }
 
-/// A moment of a machine with room for everything.
+/// Returns step inputs with an unlimited memory budget.
 pub(crate) fn moment_at(now: Duration, fresh: impl Into<u128>) -> Moment {
     Moment {
         log_end: 0,
@@ -70,19 +70,19 @@ pub(crate) struct Rig {
     pub(crate) now: Duration,
     pub(crate) replies: BTreeMap<ReplyTo, Reply>,
     config: Arc<GroupConfig>,
-    /// What the machine may take in all.
+    /// The coordinator's total memory budget.
     pub(crate) budget: u64,
-    /// Nothing can be written.
+    /// Whether to simulate a full disk.
     pub(crate) is_full: bool,
     asked: u64,
     steps: u128,
     snapshot: Sliced,
 }
 
-/// A snapshot that is made of one or some records at a time, between the steps.
+/// A snapshot in progress, built a few records at a time between steps.
 #[derive(Debug, Default)]
 struct Sliced {
-    /// How long the log was when it was begun.
+    /// The log length when the snapshot started.
     from: usize,
     after: Option<SnapshotCursor>,
     records: Vec<Record>,
@@ -119,7 +119,7 @@ impl Rig {
         rig
     }
 
-    /// A machine whose groups rebalance at once, when time goes on.
+    /// Creates a harness without an initial rebalance delay.
     pub(crate) fn eager() -> Rig {
         Rig::new(GroupConfig {
             initial_rebalance_delay_ms: 0,
@@ -146,7 +146,7 @@ impl Rig {
     pub(crate) fn take(&mut self, outcome: Outcome) {
         self.log.extend(outcome.records);
         for (to, reply) in outcome.replies {
-            assert!(self.replies.insert(to, reply).is_none(), "answered twice");
+            assert!(self.replies.insert(to, reply).is_none(), "duplicate reply to one request");
         }
         self.machine.check_invariants();
         assert_eq!(
@@ -157,7 +157,7 @@ impl Rig {
         self.take_snapshot();
     }
 
-    /// Takes the next records into the snapshot. With the last ones it must lead to the machine.
+    /// Adds the next chunk to the snapshot. Once it is complete, asserts that it rebuilds the current state.
     fn take_snapshot(&mut self) {
         let after = self.snapshot.after.take();
         let bytes = [1, 300, 1 << 20][usize::try_from(self.steps % 3).unwrap()];
@@ -177,7 +177,7 @@ impl Rig {
         assert_eq!(machine.snapshot(), self.machine.snapshot());
     }
 
-    /// The machine that the first `records` of the log make.
+    /// Rebuilds a coordinator from the first `records` records of the log.
     pub(crate) fn rebuilt(&self, records: usize) -> Coordinator {
         let mut machine = Coordinator::new(self.config.clone());
         for record in &self.log[..records] {
@@ -186,8 +186,7 @@ impl Rig {
         machine
     }
 
-    /// The machine that the log makes once compaction has left the newest record of each key and no
-    /// tombstone.
+    /// Rebuilds a coordinator from the compacted log: the latest record of each key, without tombstones.
     fn compacted(&self) -> Coordinator {
         let places = self.log.iter().enumerate();
         let newest: BTreeMap<&Bytes, usize> =
@@ -201,7 +200,7 @@ impl Rig {
         machine
     }
 
-    /// Starts anew from what is durable: the first `records` of the log. Who waits gets no reply.
+    /// Simulates a restart in which only the first `records` records survive. Waiting requests get no reply.
     pub(crate) fn restart(&mut self, records: usize) {
         self.machine = self.rebuilt(records);
         self.log.truncate(records);
@@ -223,10 +222,10 @@ impl Rig {
         to
     }
 
-    /// Sends a request that does not wait. Resolves a regular expression as the server does.
+    /// Sends a request and returns its immediate reply. Resolves regular expressions as the server does.
     pub(crate) fn ask(&mut self, request: Request) -> Reply {
         let to = self.send(request.clone());
-        match (self.replies.remove(&to).expect("a reply at once"), request) {
+        match (self.replies.remove(&to).expect("expected an immediate reply"), request) {
             (
                 Reply::ConsumerHeartbeat(Err(GroupError::UnresolvedRegex(regex))),
                 Request::ConsumerHeartbeat(mut heartbeat),
@@ -241,7 +240,7 @@ impl Rig {
         }
     }
 
-    /// Lets time go on, doing what is due on the way.
+    /// Advances the clock and fires the timers that expire.
     pub(crate) fn pass(&mut self, ms: u64) {
         let until = self.now + Duration::from_millis(ms);
         while let Some(next) = self.machine.next_deadline().filter(|next| *next <= until) {
@@ -262,25 +261,25 @@ impl Rig {
     pub(crate) fn joined(&mut self, to: ReplyTo) -> crate::Joined {
         match self.replies.remove(&to) {
             Some(Reply::Joined(Ok(joined))) => joined,
-            other => panic!("no join: {other:?}"),
+            other => panic!("expected a successful JoinGroup reply, got {other:?}"),
         }
     }
 
     pub(crate) fn refused_join(&mut self, join: JoinGroup) -> (GroupError, Arc<str>) {
         match self.ask(Request::Join(join)) {
             Reply::Joined(Err(error)) => error,
-            other => panic!("no refusal: {other:?}"),
+            other => panic!("expected an error reply, got {other:?}"),
         }
     }
 
-    /// The id that a dynamic member is given.
+    /// Obtains a member ID for a new dynamic member.
     pub(crate) fn member_id(&mut self, group: &str) -> Arc<str> {
         let (error, id) = self.refused_join(join(group, ""));
         assert_eq!(error, GroupError::MemberIdRequired);
         id
     }
 
-    /// A group of dynamic members that is stable: their ids, the leader first, and the generation.
+    /// Creates a stable group of dynamic members. Returns their IDs, with the leader first, and the generation.
     pub(crate) fn stable(&mut self, group: &str, count: usize) -> (Vec<Arc<str>>, i32) {
         let ids: Vec<Arc<str>> = (0..count).map(|_| self.member_id(group)).collect();
         let asked: Vec<ReplyTo> = ids
@@ -315,7 +314,7 @@ impl Rig {
     ) -> Result<(), GroupError> {
         match self.ask(Request::Heartbeat(heartbeat(group, generation, member))) {
             Reply::Heartbeat(result) => result,
-            other => panic!("no heartbeat: {other:?}"),
+            other => panic!("unexpected reply to a heartbeat: {other:?}"),
         }
     }
 
@@ -323,18 +322,18 @@ impl Rig {
         match self.ask(Request::Describe(group.into())) {
             Reply::Described(Ok(description)) => description.state,
             Reply::Described(Err(GroupError::GroupIdNotFound(_))) => "Dead",
-            other => panic!("no description: {other:?}"),
+            other => panic!("expected a group description, got {other:?}"),
         }
     }
 
     pub(crate) fn commit(&mut self, commit: CommitOffsets) -> Vec<Result<(), GroupError>> {
         match self.ask(Request::Commit(commit)) {
             Reply::Committed(results) => results,
-            other => panic!("no commit: {other:?}"),
+            other => panic!("expected an OffsetCommit reply, got {other:?}"),
         }
     }
 
-    /// The committed offset, or -1.
+    /// Returns the committed offset, or -1.
     pub(crate) fn offset(&mut self, group: &str, topic: &str, partition: i32) -> i64 {
         let fetch = FetchOffsets {
             group: group.into(),
@@ -345,11 +344,11 @@ impl Rig {
         };
         match self.ask(Request::Fetch(fetch)) {
             Reply::Fetched(Ok(fetched)) => fetched.topics[0].1[0].offset,
-            other => panic!("no offsets: {other:?}"),
+            other => panic!("expected a successful OffsetFetch reply, got {other:?}"),
         }
     }
 
-    /// Keys of the log that are tombstones at last, or values: how many live records there are.
+    /// Returns the number of keys whose latest record is not a tombstone.
     pub(crate) fn live(&self) -> usize {
         let mut live = BTreeSet::new();
         for record in &self.log {
@@ -362,7 +361,7 @@ impl Rig {
     }
 }
 
-/// What a consumer tells: the topics it subscribes to.
+/// Encodes a consumer subscription to `topics`.
 pub(crate) fn subscription(topics: &[&str]) -> Bytes {
     let mut bytes = vec![0, 1];
     bytes.extend_from_slice(&(topics.len() as i32).to_be_bytes());
@@ -394,7 +393,7 @@ pub(crate) fn join(group: &str, member: &str) -> JoinGroup {
     }
 }
 
-/// A first join of the protocol before KIP-394: it waits.
+/// Builds a first JoinGroup from before KIP-394, which joins without obtaining a member ID first.
 pub(crate) fn old_join(group: &str) -> JoinGroup {
     JoinGroup {
         needs_known_member: false,
@@ -409,7 +408,7 @@ pub(crate) fn static_join(group: &str, member: &str, instance: &str) -> JoinGrou
     }
 }
 
-/// A sync that gives each of `shares` its own name as its assignment.
+/// Builds a SyncGroup in which each member in `shares` gets its own ID as the assignment.
 pub(crate) fn sync(group: &str, generation: i32, member: &str, shares: &[&str]) -> SyncGroup {
     let shares = shares.iter();
     SyncGroup {
@@ -455,7 +454,7 @@ pub(crate) fn to_commit(topic: &str, partition: i32, offset: i64) -> OffsetToCom
     }
 }
 
-/// A commit from who is in no group.
+/// Builds an offset commit from a non-member.
 pub(crate) fn simple_commit(group: &str, offsets: Vec<OffsetToCommit>) -> CommitOffsets {
     CommitOffsets {
         group: group.into(),

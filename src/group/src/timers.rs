@@ -1,25 +1,25 @@
-//! What a machine's deadlines are about.
+//! The group coordinator's timers.
 
 use std::sync::Arc;
 
-/// What a deadline is about. Whoever it names may be gone, or have a later deadline by then.
+/// The event that a timer triggers. When it fires, its group or member may be gone or have a later deadline.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Timer {
-    /// A classic member must have been heard of.
+    /// A classic member's session timeout.
     Session(Arc<str>, Arc<str>),
-    /// A member that was told its id must have joined with it.
+    /// The deadline for a pending member to join with the ID that it was issued.
     Pending(Arc<str>, Arc<str>),
-    /// The members of a group must have joined.
+    /// The end of a classic group's join phase.
     Join(Arc<str>),
-    /// The members of a group must have synced.
+    /// The deadline for a classic group's members to send SyncGroup.
     Sync(Arc<str>),
-    /// Something is due in a group of the new protocol.
+    /// The earliest member deadline of a consumer-protocol group.
     Consumer(Arc<str>),
-    /// Offsets may have expired.
+    /// The next scan for expired offsets.
     Retention,
-    /// There are more offsets of topics that are gone.
+    /// The next step of removing the offsets of deleted topics.
     DeletedTopics,
 }
 
-/// The deadlines of a machine.
+/// The group coordinator's timer queue.
 pub(crate) type Timers = tailwater_coordinator::Timers<Timer>;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::principal::Principal;
 use crate::scram::{Credential, Scram, Shape};
 
-/// What a client's password or SCRAM proof is checked against.
+/// The stored data that a client's password or SCRAM proof is checked against.
 ///
 /// Only [`Account::Known`] holds a principal, so no exchange with an unknown name can yield one.
 #[derive(Clone, Debug, PartialEq, Eq)]

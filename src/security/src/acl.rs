@@ -1,23 +1,23 @@
-//! An access control list's entry, and what picks entries out (KIP-11, KIP-290).
+//! ACL entries and filters (KIP-11, KIP-290).
 
 use std::sync::Arc;
 
-/// An enumeration of Kafka's: each value with its number on the wire and its name.
+/// Defines a Kafka enumeration, with a wire code and a name for each value.
 macro_rules! numbered {
     ($(#[$doc:meta])* $name:ident { $($variant:ident = $code:literal $text:literal,)* }) => {
         $(#[$doc])*
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[repr(i8)]
-        #[allow(missing_docs, reason = "each is Kafka's value of its name")]
+        #[allow(missing_docs, reason = "the variants are named as in Kafka")]
         pub enum $name {
             $($variant = $code,)*
         }
 
         impl $name {
-            /// All of them, by their numbers.
+            /// All values, ordered by wire code.
             pub const ALL: &[$name] = &[$($name::$variant),*];
 
-            /// Kafka's name, as in its messages.
+            /// Returns Kafka's name for the value.
             pub const fn name(self) -> &'static str {
                 match self {
                     $($name::$variant => $text,)*
@@ -40,17 +40,17 @@ macro_rules! numbered {
     };
 }
 
-/// A value with a number on the wire.
+/// An enumeration whose values have wire codes.
 pub trait Numbered: Copy {
-    /// The value of that number.
+    /// Returns the value with this wire code, if there is one.
     fn from_code(code: i8) -> Option<Self>;
 
-    /// Its number.
+    /// Returns the wire code.
     fn code(self) -> i8;
 }
 
 numbered! {
-    /// What access is given to.
+    /// The type of resource that an ACL applies to.
     ResourceType {
         Topic = 2 "TOPIC",
         Group = 3 "GROUP",
@@ -62,7 +62,7 @@ numbered! {
 }
 
 numbered! {
-    /// What may be done, or not.
+    /// An operation that an ACL allows or denies.
     Operation {
         All = 2 "ALL",
         Read = 3 "READ",
@@ -82,7 +82,7 @@ numbered! {
 }
 
 numbered! {
-    /// Whether a resource's name is meant as it stands, or all names that begin so.
+    /// An ACL's pattern type: its resource name is either a literal or a prefix.
     NamePattern {
         Literal = 3 "LITERAL",
         Prefixed = 4 "PREFIXED",
@@ -90,18 +90,19 @@ numbered! {
 }
 
 numbered! {
-    /// Whether an entry gives or takes.
+    /// An ACL's permission type: allow or deny.
     Permission {
         Deny = 2 "DENY",
         Allow = 3 "ALLOW",
     }
 }
 
-/// Every name, host or principal.
+/// The wildcard that matches every resource name, host or user.
 pub(crate) const ANY_NAME: &str = "*";
 
 impl ResourceType {
-    /// What can be done with such a resource, as clients are told: a bit for each operation's number.
+    /// Returns the operations that apply to this resource type. Responses report them to clients as a bit field of
+    /// authorized operations, indexed by wire code.
     pub fn operations(self) -> &'static [Operation] {
         use Operation::{
             Alter, AlterConfigs, ClusterAction, Create, CreateTokens, Delete, Describe,
@@ -135,39 +136,39 @@ impl ResourceType {
     }
 }
 
-/// An entry: this principal, from this host, may or may not do that with the resources of that name.
+/// An ACL entry, which allows or denies an operation on the matching resources to a principal connecting from a host.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Acl {
-    /// The kind of resource.
+    /// The resource type.
     pub resource: ResourceType,
-    /// How `name` is meant.
+    /// The pattern type of `name`.
     pub pattern: NamePattern,
     /// The resource's name, or `*`.
     pub name: Arc<str>,
     /// `User:NAME`, `User:*`, or `Role:NAME`.
     pub principal: Arc<str>,
-    /// An address, or `*`.
+    /// The client's IP address, or `*`.
     pub host: Arc<str>,
-    /// What.
+    /// The operation that is allowed or denied.
     pub operation: Operation,
-    /// Whether it may.
+    /// Allow or deny.
     pub permission: Permission,
 }
 
-/// One value, or any.
+/// A field of an ACL filter, which matches one value or any value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Is<T> {
-    /// Whatever it is.
+    /// Matches any value.
     Any,
-    /// This one.
+    /// Matches only this value.
     One(T),
 }
 
-/// Kafka's number for "any".
+/// The wire code of `ANY` in filters.
 const ANY: i8 = 1;
 
 impl<T: Numbered + PartialEq> Is<T> {
-    /// From the number on the wire; `None` for one that Kafka does not know either.
+    /// Parses a wire code. Returns `None` for a code that Kafka does not define.
     pub fn from_code(code: i8) -> Option<Self> {
         match code {
             ANY => Some(Self::Any),
@@ -183,19 +184,19 @@ impl<T: Numbered + PartialEq> Is<T> {
     }
 }
 
-/// Which names a filter means.
+/// The pattern type of an ACL filter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wanted {
-    /// Entries of any pattern with exactly that name.
+    /// Matches ACLs of any pattern type with exactly the filter's name.
     Any,
-    /// Entries that hold for a resource of that name: its own, `*`, and prefixes of it.
+    /// Matches the ACLs that apply to a resource with the filter's name: literal, wildcard (`*`) and prefixed.
     Match,
-    /// Entries of that pattern with exactly that name.
+    /// Matches ACLs of this pattern type with exactly the filter's name.
     One(NamePattern),
 }
 
 impl Wanted {
-    /// From the number on the wire.
+    /// Parses a wire code. Returns `None` for an unknown code.
     pub fn from_code(code: i8) -> Option<Self> {
         match code {
             ANY => Some(Self::Any),
@@ -205,27 +206,27 @@ impl Wanted {
     }
 }
 
-/// Picks entries out: those that all of it holds for.
+/// A filter that selects the ACLs that match all of its fields.
 #[derive(Clone, Debug)]
 pub struct AclFilter {
-    /// The kind of resource.
+    /// The resource type to match.
     pub resource: Is<ResourceType>,
-    /// How `name` is meant.
+    /// The way `name` is matched.
     pub pattern: Wanted,
-    /// The resource's name; none means any.
+    /// The resource name to match; `None` matches any.
     pub name: Option<Arc<str>>,
-    /// Exactly that principal; none means any.
+    /// The exact principal to match; `None` matches any.
     pub principal: Option<Arc<str>>,
-    /// Exactly that host; none means any.
+    /// The exact host to match; `None` matches any.
     pub host: Option<Arc<str>>,
-    /// What.
+    /// The operation to match.
     pub operation: Is<Operation>,
-    /// Whether it may.
+    /// The permission type to match.
     pub permission: Is<Permission>,
 }
 
 impl AclFilter {
-    /// Whether the entry is picked.
+    /// Returns whether the filter selects `acl`.
     pub fn matches(&self, acl: &Acl) -> bool {
         let is = |wanted: &Option<Arc<str>>, value: &Arc<str>| {
             wanted.as_ref().is_none_or(|wanted| wanted == value)

@@ -1,9 +1,10 @@
-//! All entries, and what they say of one request: Kafka's StandardAuthorizer, by principal first.
+//! The ACL table and authorization against it. The semantics are those of Kafka's StandardAuthorizer, but the table is
+//! indexed by principal first.
 //!
-//! A change makes a new table that shares nearly all of the old one, so a hundred thousand entries are as
-//! quick to change as ten. To decide takes a few lookups for each name that somebody goes by.
+//! The table is a persistent data structure: an update shares nearly all of the old table, so it is about as fast with
+//! 100,000 ACLs as with ten. A decision takes a few lookups for each of the requester's principal names.
 //!
-//! Invariant: a denial anywhere counts more than any number of permissions.
+//! Invariant: one matching DENY overrides any number of ALLOWs.
 
 use std::net::IpAddr;
 use std::ops::Bound;
@@ -13,18 +14,18 @@ use rpds::RedBlackTreeMapSync as Map;
 
 use crate::acl::{ANY_NAME, Acl, AclFilter, NamePattern, Operation, Permission, ResourceType};
 
-/// What the entries say.
+/// The result of evaluating the ACLs for one operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// One allows it, and none denies it.
+    /// An ACL allows the operation and none denies it.
     Allowed,
-    /// One denies it, or none allows it.
+    /// An ACL denies the operation, or the resource has ACLs and none allows it.
     Denied,
-    /// Nobody has said anything about this resource.
+    /// No ACL, for any principal, applies to the resource.
     Unspoken,
 }
 
-/// An entry but for its resource and its principal.
+/// An ACL without its resource and principal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Rule {
     host: Arc<str>,
@@ -32,7 +33,7 @@ struct Rule {
     permission: Permission,
 }
 
-/// Something for each name, of each type of resource and each pattern.
+/// A map from resource type, pattern type and resource name to `T`.
 #[derive(Clone, Debug)]
 struct ByResource<T>([[Map<Arc<str>, T>; 2]; ResourceType::ALL.len()]);
 
@@ -48,8 +49,8 @@ fn indexes(resource: ResourceType, pattern: NamePattern) -> (usize, usize) {
     let of_resource = ResourceType::ALL.iter().position(|one| *one == resource);
     let of_pattern = NamePattern::ALL.iter().position(|one| *one == pattern);
     (
-        of_resource.expect("all of them are in it"),
-        of_pattern.expect("all of them are in it"),
+        of_resource.expect("ALL lists every variant"),
+        of_pattern.expect("ALL lists every variant"),
     )
 }
 
@@ -64,7 +65,7 @@ impl<T> ByResource<T> {
         &mut self.0[resource][pattern]
     }
 
-    /// What holds for a resource of that name: by its own name, by `*`, and by each prefix of it.
+    /// Returns the values that apply to the named resource: those of its literal name, of `*`, and of each prefix.
     fn holding<'a>(&'a self, resource: ResourceType, name: &'a str) -> impl Iterator<Item = &'a T> {
         let literal = self.of(resource, NamePattern::Literal);
         let any = literal.get(ANY_NAME).filter(|_| name != ANY_NAME);
@@ -77,8 +78,8 @@ impl<T> ByResource<T> {
     }
 }
 
-/// Walks the prefixes of a name that a map has, longest first, without looking at other names more than once
-/// each time they part from it.
+/// An iterator over the values whose keys are prefixes of `name`, longest first. It visits at most one non-matching key
+/// for each position at which keys diverge from `name`.
 struct Prefixes<'a, T> {
     map: &'a Map<Arc<str>, T>,
     name: &'a str,
@@ -106,20 +107,20 @@ impl<'a, T> Iterator for Prefixes<'a, T> {
     }
 }
 
-/// How many bytes both begin with, in whole letters.
+/// Returns the length in bytes of the common prefix, in whole characters.
 fn common_bytes(a: &str, b: &str) -> usize {
     let same = a.chars().zip(b.chars()).take_while(|(a, b)| a == b);
     same.map(|(letter, _)| letter.len_utf8()).sum()
 }
 
-/// A principal's rules, by what they are for.
+/// One principal's rules, indexed by resource.
 type Own = Arc<ByResource<Arc<[Rule]>>>;
 
-/// All entries. Cheap to clone.
+/// The table of all ACLs. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Acls {
     of_principals: Map<Arc<str>, Own>,
-    /// How many entries each name has, whoever they are for.
+    /// The number of ACLs for each resource name, across all principals.
     named: ByResource<usize>,
     /// The number of topic entries that name each host address.
     topic_hosts: Map<IpAddr, usize>,
@@ -137,10 +138,10 @@ impl Default for Acls {
     }
 }
 
-/// Somebody, as entries know them.
+/// A client's identity for ACL matching.
 #[derive(Clone, Debug)]
 pub(crate) struct Who {
-    /// Their own name, `User:*`, and their roles.
+    /// The principal names that apply to the client: its own, `User:*`, and its roles.
     pub(crate) names: Vec<Arc<str>>,
     pub(crate) host: IpAddr,
 }
@@ -151,7 +152,8 @@ impl Rule {
         &*self.host == ANY_NAME || self.host.parse() == Ok(host)
     }
 
-    /// What it says of that operation, if anything. Who may change something may also look at it.
+    /// Returns the rule's permission for `operation`, if the rule applies to it. Allowing READ, WRITE, DELETE or ALTER
+    /// implies DESCRIBE, and allowing ALTER_CONFIGS implies DESCRIBE_CONFIGS.
     fn says(&self, operation: Operation) -> Option<Permission> {
         use Operation::{All, Alter, AlterConfigs, Delete, Describe, DescribeConfigs, Read, Write};
         let implied = match operation {
@@ -166,24 +168,24 @@ impl Rule {
 }
 
 impl Acls {
-    /// How many there are.
+    /// Returns the number of ACLs.
     pub fn len(&self) -> usize {
         self.count
     }
 
-    /// Whether there are none.
+    /// Returns whether there are no ACLs.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// Whether there is exactly that entry.
+    /// Returns whether the table contains exactly this ACL.
     pub fn contains(&self, acl: &Acl) -> bool {
         let own = self.of_principals.get(&acl.principal);
         let rules = own.and_then(|own| own.of(acl.resource, acl.pattern).get(&acl.name));
         rules.is_some_and(|rules| rules.contains(&rule(acl)))
     }
 
-    /// Takes an entry in; one that is there already changes nothing.
+    /// Adds an ACL, unless it is already present.
     pub fn insert(&mut self, acl: &Acl) {
         if self.contains(acl) {
             return;
@@ -196,7 +198,7 @@ impl Acls {
         self.count += 1;
     }
 
-    /// Takes an entry out; one that is not there changes nothing.
+    /// Removes an ACL, if it is present.
     pub fn remove(&mut self, acl: &Acl) {
         if !self.contains(acl) {
             return;
@@ -257,7 +259,7 @@ impl Acls {
         }
     }
 
-    /// Every entry, by principal.
+    /// Iterates over all ACLs, ordered by principal.
     pub fn iter(&self) -> impl Iterator<Item = Acl> {
         self.of_principals.iter().flat_map(|(principal, own)| {
             let resources = ResourceType::ALL.iter().copied();
@@ -284,12 +286,12 @@ impl Acls {
         })
     }
 
-    /// The entries that a filter picks.
+    /// Returns the ACLs that match the filter.
     pub fn matching(&self, filter: &AclFilter) -> Vec<Acl> {
         self.iter().filter(|acl| filter.matches(acl)).collect()
     }
 
-    /// Whether somebody may do that with the resource of that name.
+    /// Decides whether the requester may perform the operation on the named resource.
     pub(crate) fn decide(
         &self,
         who: &Who,
@@ -318,8 +320,8 @@ impl Acls {
         }
     }
 
-    /// Whether somebody may do that with any resource of the type at all: a permission that no denial covers
-    /// whole.
+    /// Returns whether the requester may perform the operation on at least one resource of this type, that is, whether
+    /// some ALLOW is not entirely covered by a DENY.
     pub(crate) fn decide_for_any(
         &self,
         who: &Who,

@@ -1,4 +1,4 @@
-//! Asks over HTTP: an identity provider for its public keys (a JWKS, RFC 7517), a broker's port for operators.
+//! A blocking HTTP client for an identity provider's public keys (JWKS, RFC 7517) and for a broker's admin API.
 
 use std::time::Duration;
 
@@ -7,29 +7,29 @@ use ureq::tls::{Certificate, RootCerts, TlsConfig};
 use crate::keystore::{Keystore, Secret};
 use crate::tls::{ClientTls, ring_provider};
 
-/// How long an identity provider may take.
+/// The timeout for a request to an identity provider.
 const PROVIDER_MAX: Duration = Duration::from_secs(10);
-/// The largest set of keys that is read, in bytes: a key takes about one thousand.
+/// The size limit of a JWKS. One key takes about 1 kB.
 const KEYS_BYTES_MAX: u64 = 1024 * 1024;
-/// The largest answer of a broker: all its metrics are a few megabytes.
+/// The size limit of an admin API response. A broker's full metrics take a few megabytes.
 const ANSWER_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
-/// The keys at a `file://`, `https://` or `http://` address, as they are published. Takes as long as the provider:
-/// up to ten seconds. HTTPS trusts the CAs in `trust`, or else the system's, and is never redirected to plain HTTP.
+/// Fetches the raw JWKS from a `file://`, `https://` or `http://` URL, blocking for up to ten seconds. HTTPS trusts the
+/// CAs in `trust`, or else the system's, and is never redirected to plain HTTP.
 ///
 /// # Errors
-/// One sentence.
+/// A message that says why the keys could not be read or fetched.
 pub fn keys(url: &str, trust: Option<&Keystore>) -> Result<Vec<u8>, String> {
     if let Some(path) = url.strip_prefix("file://").or(url.strip_prefix("file:")) {
         #[expect(
             clippy::disallowed_methods,
-            reason = "callers are on threads of their own"
+            reason = "callers run on dedicated threads"
         )]
         let bytes = std::fs::read(path);
         return bytes.map_err(|error| format!("cannot read {path}: {error}"));
     }
     let failed = |error: ureq::Error| match error {
-        // Its message repeats the URL.
+        // This error's own message repeats the URL, which may contain credentials.
         ureq::Error::BadUri(_) => format!("{} is not a valid URL", redact_url(url)),
         error => format!("cannot fetch {}: {error}", redact_url(url)),
     };
@@ -52,10 +52,11 @@ pub fn redact_url(url: &str) -> String {
     format!("{scheme}{}", rest.rsplit('@').next().unwrap_or_default())
 }
 
-/// Status and text of a path at a broker's port for operators: `HOST:PORT`, or `https://HOST:PORT`.
+/// Sends a GET request to a broker's admin API at `HOST:PORT` or `https://HOST:PORT`. Returns the status code and the
+/// body.
 ///
 /// # Errors
-/// Nobody answers, or not in time.
+/// The request fails, or does not complete within `at_most`.
 pub fn get(
     address: &str,
     path: &str,

@@ -1,4 +1,4 @@
-//! Decisions about one connection's user, remembered until the rules change.
+//! Authorizes one connection's requests, and caches the decisions until the ACLs or the authorizer settings change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher;
@@ -12,14 +12,14 @@ use crate::acl::{ANY_NAME, Operation, ResourceType};
 use crate::acls::{Acls, Verdict, Who};
 use crate::principal::{Principal, roles_of};
 
-/// Bytes of names that are remembered. At the bound all are forgotten: whoever uses so many topics looks them
-/// up anew now and then.
+/// The size limit of the decision cache. At the limit the whole cache is cleared, so a client that uses very many
+/// topics occasionally repeats its ACL lookups.
 const REMEMBERED_BYTES_MAX: usize = 16 * 1024;
 
-/// What holds for everybody, beside the entries.
+/// The cluster-wide authorizer settings that apply in addition to the ACLs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rules {
-    /// `super.users`: who may do everything, as `User:NAME`.
+    /// `super.users`: the principals that bypass ACLs, as `User:NAME`.
     pub super_users: BTreeSet<String>,
     /// `allow.everyone.if.no.acl.found`.
     pub allow_unspoken: bool,
@@ -27,12 +27,12 @@ pub struct Rules {
     pub roles: BTreeMap<String, Vec<String>>,
 }
 
-/// Decides for one user at one address.
+/// An authorizer with a decision cache, for one principal at one client address.
 #[derive(Debug)]
 pub struct Judge {
     principal: Principal,
     who: Who,
-    /// Of the rules that `who` and `decisions` are of.
+    /// The version of the settings and ACLs from which the requester's names and the cached decisions were computed.
     version: Option<u64>,
     is_super: bool,
     decisions: HashTable<Decision>,
@@ -49,7 +49,7 @@ struct Decision {
 }
 
 impl Judge {
-    /// Knows nothing yet.
+    /// Creates an authorizer with an empty cache.
     pub fn new(principal: Principal, host: IpAddr) -> Self {
         let who = Who {
             names: Vec::new(),
@@ -65,13 +65,13 @@ impl Judge {
         }
     }
 
-    /// Whom it decides for.
+    /// Returns the principal whose requests are authorized.
     pub fn principal(&self) -> &Principal {
         &self.principal
     }
 
-    /// Whether they may do that with the resource of that name. `version` is another one whenever `rules` or
-    /// `acls` are.
+    /// Returns whether the principal may perform the operation on the named resource. The caller must pass a different
+    /// `version` whenever `rules` or `acls` change.
     pub fn may(
         &mut self,
         version: u64,
@@ -114,7 +114,7 @@ impl Judge {
         is_allowed
     }
 
-    /// Whether they may do that with any resource of the type at all.
+    /// Returns whether the principal may perform the operation on at least one resource of this type.
     pub fn may_any(
         &mut self,
         version: u64,
@@ -123,7 +123,7 @@ impl Judge {
         resource: ResourceType,
     ) -> bool {
         self.keep_up(version, rules);
-        // As in Kafka, what nobody has spoken of is asked for with a name that no resource has.
+        // As in Kafka, a placeholder resource name tests whether `allow.everyone.if.no.acl.found` grants access.
         self.is_super
             || acls.decide_for_any(&self.who, operation, resource)
             || self.may(version, (rules, acls), operation, resource, "hardcode")

@@ -124,7 +124,7 @@ impl Keystore {
 
     #[expect(
         clippy::disallowed_methods,
-        reason = "read before any shard runs, and later on a thread of its own"
+        reason = "read before the shards start, and later only on a dedicated thread"
     )]
     fn bytes(&self) -> Result<Vec<u8>, String> {
         let path = match self {

@@ -1,12 +1,12 @@
-//! Who somebody is, and what they may do.
+//! Authentication and authorization.
 //!
-//! Owns the rules: SASL exchanges, certificates and the names in them, delegation tokens, access control
-//! lists, quotas. It must not know connections, requests or how a cluster keeps all that: bytes and tables
-//! come in, verdicts go out. It reads files, and asks identity providers, only for certificates and keys ([`tls`],
+//! This crate implements SASL exchanges, certificates and principal mapping, delegation tokens, ACLs and quotas. It
+//! must not depend on connections, requests or the way the cluster stores this state: it takes bytes and tables, and
+//! returns decisions. It reads files and contacts identity providers only to load certificates and keys ([`tls`],
 //! [`http`]).
 //!
-//! Invariants: secrets are compared in constant time; no secret is in a `Debug` or an error; an unknown user is
-//! answered like a wrong password.
+//! Invariants: secrets are compared in constant time; no secret appears in `Debug` output or in an error; an unknown
+//! user gets the same response as a wrong password.
 
 mod account;
 mod acl;
@@ -44,28 +44,28 @@ pub use scram::{
 };
 pub use token::Token;
 
-/// Bytes that nobody can guess.
+/// Returns cryptographically secure random bytes.
 ///
 /// # Panics
-/// If the system has no source of chance.
+/// If the system's random number generator fails.
 pub fn random_bytes<const N: usize>() -> [u8; N] {
     let random = ring::rand::generate::<[u8; N]>(&ring::rand::SystemRandom::new());
-    random.expect("the system has a source of chance").expose()
+    random.expect("the system random number generator is available").expose()
 }
 
-/// As people and programs write bytes: a delegation token's hash, for one.
+/// Encodes bytes, such as a delegation token's HMAC, as standard Base64.
 pub fn base64(bytes: &[u8]) -> String {
     use base64::Engine as _;
     base64::engine::general_purpose::STANDARD.encode(bytes)
 }
 
-/// The bytes that are so written; none if they are not.
+/// Decodes standard Base64. Returns `None` if the text is invalid.
 pub fn from_base64(text: &str) -> Option<Vec<u8>> {
     use base64::Engine as _;
     base64::engine::general_purpose::STANDARD.decode(text).ok()
 }
 
-/// Whether both are the same, in a time that does not depend on where they differ.
+/// Compares two secrets in constant time.
 pub fn same_secret(one: &[u8], other: &[u8]) -> bool {
     use subtle::ConstantTimeEq as _;
     one.ct_eq(other).into()

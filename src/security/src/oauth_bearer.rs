@@ -1,18 +1,18 @@
-//! The messages of SASL's OAUTHBEARER (RFC 7628).
+//! SASL/OAUTHBEARER messages (RFC 7628).
 
-/// Parts a message's pairs.
+/// The separator between a message's key-value pairs.
 const SEPARATOR: char = '\u{1}';
 
-/// A client's first message.
+/// The client's initial response.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Bearer {
-    /// Whom it wants to be, if it says so.
+    /// The authorization identity (authzid), if the client sent one.
     pub wants: Option<String>,
-    /// What proves who it is.
+    /// The bearer token.
     pub token: String,
 }
 
-/// Reads it: `n,[a=NAME],^Aauth=Bearer TOKEN^A[KEY=VALUE^A...]^A`. None if it is none.
+/// Parses `n,[a=NAME],^Aauth=Bearer TOKEN^A[KEY=VALUE^A...]^A`. Returns `None` if the message is malformed.
 pub fn parse_bearer(message: &[u8]) -> Option<Bearer> {
     let message = std::str::from_utf8(message).ok()?;
     let (header, pairs) = message.split_once(SEPARATOR)?;
@@ -40,7 +40,7 @@ pub fn parse_bearer(message: &[u8]) -> Option<Bearer> {
     })
 }
 
-/// What a client with that token sends first.
+/// Builds the client's initial response for this token.
 pub fn client_first_bearer(token: &str) -> String {
     format!("n,,{SEPARATOR}auth=Bearer {token}{SEPARATOR}{SEPARATOR}")
 }

@@ -1,25 +1,25 @@
-//! Who somebody is.
+//! Principals and their roles.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::acl::ANY_NAME;
 
-/// The name of whoever does not say who they are.
+/// The user name of unauthenticated clients.
 pub const ANONYMOUS: &str = "ANONYMOUS";
 
-/// Somebody who has logged in, or has not had to.
+/// A client's identity: an authenticated user, or the anonymous user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Principal {
     /// `User:NAME`.
     full: Arc<str>,
-    /// The groups that their identity provider says they are in, as `Group:NAME`.
+    /// The user's groups according to the identity provider, as `Group:NAME`.
     pub groups: Arc<[Arc<str>]>,
-    /// Whether a delegation token spoke for them: with one nobody gets another.
+    /// Whether the user authenticated with a delegation token. Such a user may not obtain another token.
     pub by_token: bool,
 }
 
-/// The only type of principal that logs in.
+/// The prefix of the only principal type that can authenticate.
 const USER: &str = "User:";
 
 impl Principal {
@@ -46,23 +46,23 @@ impl Principal {
         }
     }
 
-    /// Whether nobody knows who it is.
+    /// Returns whether this is the anonymous user.
     pub fn is_anonymous(&self) -> bool {
         self.name() == ANONYMOUS
     }
 
-    /// The name without the type.
+    /// Returns the name without the `User:` prefix.
     pub fn name(&self) -> &str {
         self.full.strip_prefix(USER).unwrap_or(&self.full)
     }
 
-    /// `User:NAME`, as access rights name it.
+    /// Returns `User:NAME`, the form used in ACLs.
     pub fn full(&self) -> &Arc<str> {
         &self.full
     }
 }
 
-/// The roles that somebody has, as `Role:NAME`: `roles` has the members of each.
+/// Returns the principal's roles, as `Role:NAME`. `roles` maps each role to its members.
 pub fn roles_of(principal: &Principal, roles: &BTreeMap<String, Vec<String>>) -> Vec<Arc<str>> {
     let is_one = |member: &String| {
         **member == *principal.full || principal.groups.iter().any(|group| **member == **group)

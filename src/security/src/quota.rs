@@ -1,7 +1,7 @@
-//! What has been used of a quota, by all shards together.
+//! Quota usage, accounted across all shards.
 //!
-//! Each entity has one [`Bucket`]: a number that all shards move, so nobody has more of a quota by being served
-//! on several. It costs one exchange in memory a request, and only those who have a quota.
+//! Each entity has one [`Bucket`], an atomic counter that all shards update, so a client gains no extra quota by
+//! connecting to several shards. The cost is one compare-and-swap per request, and only for clients that have a quota.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,18 +10,18 @@ use std::time::Duration;
 
 use crate::quota_table::{Entity, QuotaKey};
 
-/// Entities without users are forgotten once this many more than needed are remembered.
+/// The number of buckets from which unused ones without debt are evicted.
 const STALE_MAX: usize = 1024;
-/// Nor are debts remembered of more that nobody is served for.
+/// The number of buckets from which unused ones are evicted even if they are in debt.
 const OWING_MAX: usize = 100_000;
 
-/// Nothing takes longer to pay for: 31 years, far from the end of the clock.
+/// The cap on a cost or debt in nanoseconds: 31 years, far from overflowing the clock.
 const COST_NS_MAX: f64 = 1e18;
 
-/// One quota's use.
+/// A token bucket that tracks one entity's usage of one quota.
 #[derive(Debug, Default)]
 pub struct Bucket {
-    /// When all that was used is paid for, at the quota's rate: nanoseconds of the monotonic clock.
+    /// The time at which all recorded usage is paid off at the quota's rate, in nanoseconds of the monotonic clock.
     paid_at_ns: AtomicU64,
 }
 
@@ -30,8 +30,8 @@ impl Bucket {
         self.paid_at_ns.load(Ordering::Relaxed) > now_ns
     }
 
-    /// Uses so much of a quota of `rate` a second. How long its user is to wait: what was used beyond the
-    /// window, divided by the rate, as in Kafka.
+    /// Records `used` units against a quota of `rate` units per second. Returns the throttle time: as in Kafka, the
+    /// usage beyond the window's allowance divided by the rate.
     pub fn take(&self, used: f64, rate: f64, window: Duration, now_ns: u64) -> Duration {
         let cost = (used / rate * 1e9).clamp(0.0, COST_NS_MAX) as u64;
         let window = u64::try_from(window.as_nanos()).unwrap_or(u64::MAX);
@@ -43,7 +43,7 @@ impl Bucket {
         Duration::from_nanos(paid_at.saturating_sub(now_ns).saturating_sub(window))
     }
 
-    /// What is still owed takes `factor` times as long to pay for.
+    /// Multiplies the time needed to pay off the outstanding debt by `factor`.
     fn stretch(&self, factor: f64, now_ns: u64) {
         let stretch = |paid_at: u64| {
             let owed = paid_at.checked_sub(now_ns).filter(|owed| *owed > 0)? as f64 * factor;
@@ -53,7 +53,7 @@ impl Bucket {
         let _owed_anything = self.paid_at_ns.fetch_update(order, order, stretch);
     }
 
-    /// How long its user is to wait before they may use any more.
+    /// Returns the remaining throttle time, without recording any usage.
     pub fn wait(&self, window: Duration, now_ns: u64) -> Duration {
         let window = u64::try_from(window.as_nanos()).unwrap_or(u64::MAX);
         let owed = self
@@ -64,21 +64,21 @@ impl Bucket {
     }
 }
 
-/// The buckets of all entities that are served now. Shared by all shards; looked at when somebody connects or a
-/// quota changes.
+/// The buckets of all active entities. Shared by all shards, and accessed only when a client connects or a quota
+/// changes.
 #[derive(Debug, Default)]
 pub struct Buckets(Mutex<BTreeMap<(QuotaKey, Entity), Kept>>);
 
 #[derive(Debug)]
 struct Kept {
     bucket: Arc<Bucket>,
-    /// The rate at which its debt was reckoned.
+    /// The rate at which the bucket's debt was computed.
     rate: f64,
 }
 
 impl Buckets {
-    /// The bucket of an entity, whoever uses it. It stays until all that was used is paid for, so a client that
-    /// reconnects owes the same. If `rate` differs from the last caller's, the debt is rescaled to it, as in Kafka.
+    /// Returns the entity's shared bucket. The bucket is kept until its debt is paid off, so reconnecting does not
+    /// reset a client's throttling. If `rate` differs from the last caller's, the debt is rescaled to it, as in Kafka.
     pub fn of(&self, key: QuotaKey, entity: &Entity, rate: f64, now_ns: u64) -> Arc<Bucket> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(kept) = all.get_mut(&(key, entity.clone())) {
@@ -117,7 +117,7 @@ mod tests {
         assert_eq!(take(1000.0, 0), Duration::ZERO);
         assert_eq!(take(500.0, 0), Duration::from_secs(5));
         assert_eq!(bucket.wait(WINDOW, 2 * SECOND), Duration::from_secs(3));
-        // Whoever stays within the rate is never held up.
+        // A client that stays within the rate is never throttled.
         for second in 6..20 {
             assert_eq!(take(100.0, second * SECOND), Duration::ZERO);
         }

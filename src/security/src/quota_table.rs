@@ -1,27 +1,28 @@
-//! Which quota holds for whom (KIP-55, KIP-599, KIP-612): of users, clients and addresses, with defaults.
+//! The configured quotas of users, client IDs and IP addresses, with defaults and precedence (KIP-55, KIP-599,
+//! KIP-612).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use rpds::RedBlackTreeMapSync as Map;
 
-/// What is limited.
+/// A quota type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum QuotaKey {
-    /// Bytes of records produced a second.
+    /// Record bytes produced per second.
     Produce,
-    /// Bytes of records fetched a second.
+    /// Record bytes fetched per second.
     Fetch,
-    /// Per cent of one processor that requests may take.
+    /// Request processing time, as a percentage of one CPU.
     Request,
-    /// Partitions created and deleted a second.
+    /// Partitions created and deleted per second.
     Mutation,
-    /// Connections made a second, of an address.
+    /// New connections per second from one IP address.
     Connection,
 }
 
 impl QuotaKey {
-    /// All of them.
+    /// All quota types.
     pub const ALL: [Self; 5] = [
         Self::Produce,
         Self::Fetch,
@@ -30,7 +31,7 @@ impl QuotaKey {
         Self::Connection,
     ];
 
-    /// Kafka's name.
+    /// Returns Kafka's name for the quota.
     pub fn name(self) -> &'static str {
         match self {
             Self::Produce => "producer_byte_rate",
@@ -41,34 +42,34 @@ impl QuotaKey {
         }
     }
 
-    /// The one of that name.
+    /// Parses Kafka's name for a quota.
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|key| key.name() == name)
     }
 
-    /// Whether it is an address's, and not a user's or a client's.
+    /// Returns whether the quota applies to IP addresses rather than to users and client IDs.
     pub fn is_of_addresses(self) -> bool {
         self == Self::Connection
     }
 }
 
-/// A user, a client or an address.
+/// The name of a user, client ID or IP address in a quota entity.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum EntityName {
-    /// Each that has no quota of its own.
+    /// The default, which applies to every name without its own quota.
     Default,
-    /// This one.
+    /// A specific name.
     One(Arc<str>),
 }
 
-/// Whom a quota is for: an address alone, or a user, a client, or both.
+/// A quota entity: either an IP address, or a user, a client ID or both.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Entity {
     /// The user's name.
     pub user: Option<EntityName>,
-    /// What a client calls itself.
+    /// The client ID.
     pub client: Option<EntityName>,
-    /// An address.
+    /// The IP address.
     pub ip: Option<EntityName>,
 }
 
@@ -86,22 +87,22 @@ impl Default for QuotaTable {
 }
 
 impl QuotaTable {
-    /// Whether nobody has any.
+    /// Returns whether no quota is configured.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Each entity with its quotas.
+    /// Iterates over the entities and their quotas.
     pub fn iter(&self) -> impl Iterator<Item = (&Entity, &Quotas)> {
         self.0.iter().map(|(entity, quotas)| (entity, &**quotas))
     }
 
-    /// The quotas of exactly that entity.
+    /// Returns the quotas configured for exactly this entity, ignoring defaults.
     pub fn of(&self, entity: &Entity) -> Option<&Quotas> {
         self.0.get(entity).map(|quotas| &**quotas)
     }
 
-    /// Gives an entity exactly these.
+    /// Replaces the entity's quotas. An empty map removes the entity.
     pub fn set(&mut self, entity: Entity, quotas: Quotas) {
         match quotas.is_empty() {
             true => {
@@ -111,15 +112,15 @@ impl QuotaTable {
         }
     }
 
-    /// The quota that holds for a user's client, and whom all share it with who have the same: the most special
-    /// one counts.
+    /// Returns the most specific quota that applies to this user and client ID, with the entity whose connections share
+    /// it.
     pub fn of_client(&self, key: QuotaKey, user: &str, client: &str) -> Option<(Entity, f64)> {
         if self.is_empty() {
             return None;
         }
         let own = |name: &str| Some(EntityName::One(Arc::from(name)));
         let default = || Some(EntityName::Default);
-        // Kafka's order.
+        // Kafka's order of precedence.
         let candidates = [
             (own(user), own(client)),
             (own(user), default()),
@@ -146,7 +147,7 @@ impl QuotaTable {
         })
     }
 
-    /// The quota of an address.
+    /// Returns the connection rate quota of an IP address, or else the default.
     pub fn of_address(&self, ip: &str) -> Option<f64> {
         let own = EntityName::One(Arc::from(ip));
         [own, EntityName::Default].into_iter().find_map(|ip| {

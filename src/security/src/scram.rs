@@ -1,7 +1,6 @@
-//! SCRAM-SHA-256 and -512 (RFC 5802, 7677), both sides, as Kafka speaks them.
+//! The client and server sides of SCRAM-SHA-256 and SCRAM-SHA-512 (RFC 5802, RFC 7677), compatible with Kafka.
 //!
-//! No password is kept: of each there is a salt and two keys made of it. Kafka normalises no names and no
-//! passwords, so neither does this.
+//! Passwords are never stored, only a salt and two derived keys. As in Kafka, names and passwords are not normalized.
 
 use std::fmt;
 use std::num::NonZeroU32;
@@ -16,14 +15,14 @@ use crate::account::Account;
 use crate::principal::Principal;
 use crate::random_bytes;
 
-/// Fewer are refused, as in Kafka.
+/// The minimum iteration count, as in Kafka.
 pub const ITERATIONS_MIN: i32 = 4096;
-/// More are refused, as in Kafka: each login of a client costs as many.
+/// The maximum iteration count, as in Kafka. A client computes this many hashes each time it authenticates.
 pub const ITERATIONS_MAX: i32 = 16384;
-/// What a password is hashed unless somebody says something else; less is weak.
+/// The default iteration count. Lower counts are considered weak.
 pub const ITERATIONS_GOOD: i32 = 8192;
 
-/// Which hash.
+/// A SCRAM mechanism.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Scram {
     /// SCRAM-SHA-256.
@@ -33,10 +32,10 @@ pub enum Scram {
 }
 
 impl Scram {
-    /// Both, in the order of their numbers.
+    /// Both mechanisms, ordered by wire code.
     pub const ALL: [Self; 2] = [Self::Sha256, Self::Sha512];
 
-    /// Kafka's number for it.
+    /// Returns Kafka's wire code for the mechanism.
     pub fn code(self) -> i8 {
         match self {
             Self::Sha256 => 1,
@@ -44,12 +43,12 @@ impl Scram {
         }
     }
 
-    /// The one of that number.
+    /// Returns the mechanism with this wire code.
     pub fn from_code(code: i8) -> Option<Self> {
         Self::ALL.into_iter().find(|one| one.code() == code)
     }
 
-    /// Its name as a SASL mechanism.
+    /// Returns the SASL mechanism name.
     pub fn name(self) -> &'static str {
         match self {
             Self::Sha256 => "SCRAM-SHA-256",
@@ -57,7 +56,7 @@ impl Scram {
         }
     }
 
-    /// The one of that name.
+    /// Parses a SASL mechanism name.
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|one| one.name() == name)
     }
@@ -78,7 +77,7 @@ impl Scram {
         digest::digest(algorithm, data)
     }
 
-    /// What a password becomes with a salt: all that leaves a client that sets one. Thousands of hashes: a
+    /// Computes the salted password (PBKDF2), which a client sends in place of the password when it sets one. Takes a
     /// millisecond or more.
     pub fn salted(self, password: &[u8], salt: &[u8], iterations: u32) -> Vec<u8> {
         let (algorithm, bytes) = match self {
@@ -92,19 +91,19 @@ impl Scram {
     }
 }
 
-/// What a credential looks like from outside.
+/// The properties of a credential that an unauthenticated client can observe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Shape {
-    /// How often the password was hashed.
+    /// The PBKDF2 iteration count.
     pub iterations: i32,
     /// The salt's length.
     pub salt_bytes: usize,
-    /// Whether it is of letters and digits, as Kafka's tools make it.
+    /// Whether the salt is alphanumeric, like those that Kafka's tools generate.
     pub has_letters: bool,
 }
 
 impl Default for Shape {
-    /// That of those which we make.
+    /// Returns the shape of the credentials that this crate generates.
     fn default() -> Self {
         Self {
             iterations: ITERATIONS_GOOD,
@@ -114,16 +113,16 @@ impl Default for Shape {
     }
 }
 
-/// What is kept of a password.
+/// A stored SCRAM credential.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Credential {
-    /// Mixed into it, so that equal passwords look different.
+    /// The salt, which makes equal passwords yield different keys.
     pub salt: Arc<[u8]>,
-    /// Proves that a client knows the password.
+    /// The key that verifies the client's proof.
     pub stored_key: Arc<[u8]>,
-    /// Proves to a client that we know of it.
+    /// The key with which the server proves to the client that it has the credential.
     pub server_key: Arc<[u8]>,
-    /// How often it was hashed.
+    /// The PBKDF2 iteration count.
     pub iterations: i32,
 }
 
@@ -134,7 +133,7 @@ impl fmt::Debug for Credential {
 }
 
 impl Credential {
-    /// Of a password that a client has salted, as AlterUserScramCredentials brings it.
+    /// Derives a credential from a salted password, as sent in AlterUserScramCredentials.
     pub fn from_salted(mechanism: Scram, salt: &[u8], salted: &[u8], iterations: i32) -> Self {
         let client_key = mechanism.hmac(salted, b"Client Key");
         Self {
@@ -145,18 +144,18 @@ impl Credential {
         }
     }
 
-    /// Of a password, with a salt of its own. Takes a millisecond or more.
+    /// Derives a credential from a password, with a random salt. Takes a millisecond or more.
     pub fn of(mechanism: Scram, password: &str, iterations: i32) -> Self {
         Self::with_salt(mechanism, password, &random_bytes::<24>(), iterations)
     }
 
-    /// Of a password and a given salt. Takes a millisecond or more.
+    /// Derives a credential from a password and the given salt. Takes a millisecond or more.
     pub fn with_salt(mechanism: Scram, password: &str, salt: &[u8], iterations: i32) -> Self {
         let salted = mechanism.salted(password.as_bytes(), salt, iterations.unsigned_abs());
         Self::from_salted(mechanism, salt, &salted, iterations)
     }
 
-    /// What anybody sees of it who wants to log in with it.
+    /// Returns the properties that any client can observe by starting an exchange.
     pub fn shape(&self) -> Shape {
         Shape {
             iterations: self.iterations,
@@ -165,42 +164,42 @@ impl Credential {
         }
     }
 
-    /// Whether that is the password. Takes a millisecond or more, whether it is or not.
+    /// Returns whether the password matches. Takes a millisecond or more in either case.
     pub fn is_of(&self, mechanism: Scram, password: &str) -> bool {
         let given = Self::with_salt(mechanism, password, &self.salt, self.iterations);
         given.stored_key.ct_eq(&self.stored_key).into()
     }
 }
 
-/// Why an exchange failed. Nobody is told more than that it did.
+/// The reason why a SCRAM exchange failed. The peer learns only that it failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ScramError {
-    /// A message that is none of SCRAM's.
-    #[error("a message of the exchange cannot be read")]
+    /// A message is not valid SCRAM.
+    #[error("malformed SCRAM message")]
     Malformed,
-    /// The wrong password, or nobody of that name.
+    /// The password is wrong or the user is unknown.
     #[error("the credentials are not valid")]
     Refused,
-    /// The server has not proven that it knows of the password.
-    #[error("the server has not proven who it is")]
+    /// The server's signature does not prove that it has the credential.
+    #[error("the server's SCRAM signature is invalid")]
     ServerUnproven,
 }
 
-/// The first message of a client.
+/// A parsed client-first message.
 #[derive(Clone, Debug)]
 pub struct ClientFirst {
-    /// Who logs in, or the id of a delegation token.
+    /// The user name, or the ID of a delegation token.
     pub name: String,
-    /// Whether a delegation token speaks.
+    /// Whether the client authenticates with a delegation token.
     pub by_token: bool,
-    /// The header that the last message has to repeat.
+    /// The GS2 header, which the client-final message must repeat.
     header: String,
-    /// The message but for its header.
+    /// The message without its GS2 header.
     bare: String,
     nonce: String,
 }
 
-/// A name as SCRAM writes it, read.
+/// Decodes the `=2C` and `=3D` escapes in a SCRAM name.
 fn unescaped(name: &str) -> Result<String, ScramError> {
     let plain = name.replace("=2C", ",").replace("=3D", "=");
     let escapes = name.matches("=2C").count() + name.matches("=3D").count();
@@ -218,7 +217,7 @@ fn text(message: &[u8]) -> Result<&str, ScramError> {
     std::str::from_utf8(message).map_err(|_| ScramError::Malformed)
 }
 
-/// The value of the attribute that has to come next.
+/// Returns the value of the next attribute, which must be named `key`.
 fn attribute<'a>(parts: &mut std::str::Split<'a, char>, key: &str) -> Result<&'a str, ScramError> {
     let part = parts.next().ok_or(ScramError::Malformed)?;
     let value = part
@@ -232,10 +231,10 @@ fn decoded(value: &str) -> Result<Vec<u8>, ScramError> {
 }
 
 impl ClientFirst {
-    /// Reads it: `n,[a=NAME],n=NAME,r=NONCE[,EXTENSION=VALUE...]`.
+    /// Parses `n,[a=NAME],n=NAME,r=NONCE[,EXTENSION=VALUE...]`.
     ///
     /// # Errors
-    /// Anything else; and whoever wants to be somebody else than who logs in.
+    /// The message is malformed, or its authorization identity differs from the user name.
     pub fn parse(message: &[u8]) -> Result<Self, ScramError> {
         let message = text(message)?;
         let rest = message.strip_prefix("n,").ok_or(ScramError::Malformed)?;
@@ -269,7 +268,7 @@ impl ClientFirst {
     }
 }
 
-/// A server's side, once it knows who wants to log in.
+/// The server side of an exchange, after the client-first message.
 pub struct ServerExchange {
     mechanism: Scram,
     account: Account,
@@ -284,7 +283,7 @@ impl fmt::Debug for ServerExchange {
 }
 
 impl ServerExchange {
-    /// Begins with the client's first message.
+    /// Starts an exchange from the client-first message.
     pub fn new(mechanism: Scram, first: ClientFirst, account: Account) -> Self {
         let nonce = format!("{}{}", first.nonce, fresh_nonce());
         Self {
@@ -295,12 +294,12 @@ impl ServerExchange {
         }
     }
 
-    /// Which hash it uses.
+    /// Returns the exchange's mechanism.
     pub fn mechanism(&self) -> Scram {
         self.mechanism
     }
 
-    /// What the client is sent next.
+    /// Returns the server-first message.
     pub fn challenge(&self) -> String {
         let (salt, iterations) = self.account.salt_and_iterations();
         format!("r={},s={},i={iterations}", self.nonce, BASE64.encode(salt))
@@ -314,10 +313,10 @@ impl ServerExchange {
         let message = text(message)?;
         let (without_proof, proof) = message.rsplit_once(",p=").ok_or(ScramError::Malformed)?;
         let mut parts = without_proof.split(',');
-        // Kafka's own client leaves out whom it wants to be.
+        // Kafka's Java client omits the authorization identity here.
         let header = decoded(attribute(&mut parts, "c")?)?;
         let is_header = *header == *self.first.header.as_bytes() || *header == *b"n,,";
-        // librdkafka says its own part of the nonce twice, and Kafka lets it.
+        // librdkafka repeats the client part of the nonce, and Kafka accepts that.
         if !is_header || !attribute(&mut parts, "r")?.ends_with(&self.nonce) {
             return Err(ScramError::Refused);
         }
@@ -345,18 +344,18 @@ fn mix(into: &mut [u8], with: &[u8]) {
     into.iter_mut().zip(with).for_each(|(a, b)| *a ^= b);
 }
 
-/// Letters that nobody can guess.
+/// Generates a random printable nonce.
 fn fresh_nonce() -> String {
     BASE64.encode(random_bytes::<18>())
 }
 
-/// A client's side.
+/// The client side of an exchange.
 pub struct ClientExchange {
     mechanism: Scram,
     password: String,
     nonce: String,
     bare: String,
-    /// What the server's last message has to prove.
+    /// The expected server-final message.
     expected: Option<String>,
 }
 
@@ -367,7 +366,7 @@ impl fmt::Debug for ClientExchange {
 }
 
 impl ClientExchange {
-    /// Begins; with a delegation token its id is the name, and its HMAC the password.
+    /// Starts an exchange. For a delegation token, `name` is the token ID and `password` is its HMAC.
     pub fn new(mechanism: Scram, name: &str, password: &str, by_token: bool) -> Self {
         let nonce = fresh_nonce();
         let extension = if by_token { ",tokenauth=true" } else { "" };
@@ -380,15 +379,15 @@ impl ClientExchange {
         }
     }
 
-    /// What is sent first.
+    /// Returns the client-first message.
     pub fn first(&self) -> String {
         format!("n,,{}", self.bare)
     }
 
-    /// The proof, as an answer to the server's challenge. Takes a millisecond or more.
+    /// Computes the client-final message, with the proof, from the server-first message. Takes a millisecond or more.
     ///
     /// # Errors
-    /// A challenge that cannot be meant, or that would take too long.
+    /// The challenge is malformed, has the wrong nonce, or asks for too many iterations.
     pub fn prove(&mut self, challenge: &[u8]) -> Result<String, ScramError> {
         let challenge = text(challenge)?;
         let mut parts = challenge.split(',');
@@ -397,7 +396,7 @@ impl ClientExchange {
         let iterations: u32 = attribute(&mut parts, "i")?
             .parse()
             .map_err(|_| ScramError::Malformed)?;
-        // Other brokers may allow more than we do; a hostile one could ask for hours.
+        // Other brokers may allow more iterations than this one, but a hostile broker could demand hours of work.
         let is_bearable = (1..=1_000_000).contains(&iterations);
         if !nonce.starts_with(&self.nonce) || !is_bearable {
             return Err(ScramError::Malformed);
@@ -417,10 +416,10 @@ impl ClientExchange {
         Ok(format!("{last},p={}", BASE64.encode(proof)))
     }
 
-    /// Looks at the server's last message.
+    /// Verifies the server-final message.
     ///
     /// # Errors
-    /// It refuses, or does not know of the password itself.
+    /// The server rejected the credentials, or its signature is wrong.
     pub fn finish(&self, message: &[u8]) -> Result<(), ScramError> {
         let expected = self.expected.as_deref().unwrap_or_default();
         match message.starts_with(b"e=") {

@@ -1,4 +1,4 @@
-//! Delegation tokens (KIP-48): who has one may log in as its owner, without their password.
+//! Delegation tokens (KIP-48), whose holder can authenticate as the token's owner without the owner's password.
 
 use std::sync::Arc;
 
@@ -9,33 +9,34 @@ use ring::hmac;
 use crate::account::Decoy;
 use crate::scram::{Credential, ITERATIONS_MIN, Scram};
 
-/// What is kept of a token. Its HMAC, which is what its holder knows, is made of its id and the cluster's secret.
+/// A delegation token's stored metadata. Its HMAC, the holder's secret, is derived from the token ID and the cluster's
+/// secret key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Token {
-    /// Its name.
+    /// The token ID.
     pub id: Arc<str>,
-    /// Whom it speaks for, as `User:NAME`.
+    /// The principal that the token authenticates, as `User:NAME`.
     pub owner: Arc<str>,
-    /// Who asked for it.
+    /// The principal that requested the token.
     pub requester: Arc<str>,
-    /// Who else may renew it.
+    /// The principals besides the owner that may renew the token.
     pub renewers: Vec<Arc<str>>,
-    /// Unix time in ms.
+    /// The issue time, as Unix time in ms.
     pub issued_ms: i64,
-    /// Renewing moves this, up to `max_ms`.
+    /// The expiry time, as Unix time in ms. Renewal extends it up to `max_ms`.
     pub expires_ms: i64,
-    /// The end of its life.
+    /// The end of the token's maximum lifetime, as Unix time in ms.
     pub max_ms: i64,
 }
 
 impl Token {
-    /// What the holder of a token of that id knows, if `secret` is `delegation.token.secret.key`.
+    /// Computes the HMAC of the token with this ID. `secret` is `delegation.token.secret.key`.
     pub fn hmac(id: &str, secret: &str) -> Vec<u8> {
         let key = hmac::Key::new(hmac::HMAC_SHA512, secret.as_bytes());
         hmac::sign(&key, id.as_bytes()).as_ref().to_vec()
     }
 
-    /// What logs in with it. Takes a millisecond or more.
+    /// Derives the token's SCRAM credential. Takes a millisecond or more.
     pub fn credential(id: &str, secret: &str, mechanism: Scram) -> Credential {
         let password = BASE64.encode(Self::hmac(id, secret));
         let Decoy { salt, iterations } = Self::decoy(id, secret);
@@ -52,12 +53,12 @@ impl Token {
         }
     }
 
-    /// Whether its time is up.
+    /// Returns whether the token has expired.
     pub fn has_expired(&self, now_ms: i64) -> bool {
         self.max_ms < now_ms || self.expires_ms < now_ms
     }
 
-    /// Whether somebody may renew it or end it.
+    /// Returns whether the principal may renew or expire the token.
     pub fn is_of(&self, principal: &Arc<str>) -> bool {
         self.owner == *principal || self.renewers.contains(principal)
     }

@@ -1,4 +1,4 @@
-//! Accepting connections at one listener.
+//! The accept loop of one listener.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -7,8 +7,8 @@ use tailwater_shards::{Accepted, Listener, now, sleep, yield_now};
 
 use crate::limits::{ACCEPT_BACKOFF_MAX, ACCEPT_BACKOFF_MIN, ACCEPTING_MAX};
 
-/// Accepts for ever, and gives each connection to `take` before it accepts the next. Who connects as
-/// fast as this core can accept leaves the shard its other tasks and a look at its sockets in between.
+/// Accepts connections forever, passing each to `take` before accepting the next. Yields periodically, so that a
+/// connection flood cannot starve the shard's other tasks or its I/O polling.
 pub(crate) async fn accept(listener: Listener, take: impl AsyncFn(Accepted, SocketAddr)) {
     let mut pause = ACCEPT_BACKOFF_MIN;
     let mut began = now();
@@ -23,12 +23,12 @@ pub(crate) async fn accept(listener: Listener, take: impl AsyncFn(Accepted, Sock
                 match accepted.peer_addr() {
                     Ok(peer) => take(accepted, peer).await,
                     Err(error) => {
-                        tracing::debug!("a connection was gone when it was accepted: {error}");
+                        tracing::debug!(%error, "connection closed during accept");
                     }
                 }
             }
             Err(error) => {
-                tracing::warn!("accepting a connection failed, next try in {pause:?}: {error}");
+                tracing::warn!(%error, backoff = ?pause, "accept failed; retrying");
                 sleep(pause).await;
                 pause = longer(pause);
             }
@@ -61,7 +61,7 @@ mod tests {
             let (counts, taken) = (Rc::clone(&counts), Rc::new(Cell::new(0)));
             async move {
                 let listener = Listener::bind(addr).unwrap();
-                // All of them have come.
+                // Wait until all clients have connected.
                 sleep(Duration::from_secs(5)).await;
                 let counted = Rc::clone(&taken);
                 spawn("other", async move {

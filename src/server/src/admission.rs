@@ -1,18 +1,19 @@
-//! All that a request has taken of its shard, from its frame until its answer has left.
+//! The shard resources that a request holds, from reading its frame until its response is sent.
 //!
-//! | taken | from | until |
+//! | resource | source | held until |
 //! |---|---|---|
-//! | its frame's bytes | [`RequestMemory`] | the answer is encoded, or a coordinator has taken the request over |
-//! | a permit, if it is large and its client lags | [`LargeReplies`](crate::large_replies::LargeReplies) | the response is encoded |
-//! | working memory, if it is large | [`RequestMemory`] | the response is encoded; for Produce and Fetch, sent |
-//! | the turn to make a large answer | [`LargeReplies`](crate::large_replies::LargeReplies) | the answer's bytes are held |
-//! | its answer's bytes | [`ReplyMemory`](tailwater_broker::fetch::ReplyMemory) | the socket has taken them |
+//! | frame bytes | [`RequestMemory`] | the response is encoded, or a coordinator has taken the request over |
+//! | a permit, if the request is large and its client lags | [`LargeReplies`](crate::large_replies::LargeReplies) | the response is encoded |
+//! | working memory, if the request is large | [`RequestMemory`] | the response is encoded; for Produce and Fetch, sent |
+//! | the permit to build a large response | [`LargeReplies`](crate::large_replies::LargeReplies) | memory for the response is reserved |
+//! | response bytes | [`ReplyMemory`](tailwater_broker::fetch::ReplyMemory) | they are written to the socket |
 //!
-//! Invariant: they are taken in this order, and a request that holds one waits for none above it. So a request that
-//! holds one can always finish, or be closed (`pressure`). A request gives up by being dropped, wherever it is.
+//! Invariant: resources are acquired in this order, and a request that holds one never waits for an earlier one. A
+//! request can therefore always finish, or be closed by the slow client evictor. Dropping a request at any point
+//! cancels it.
 //!
-//! Credits of the mesh are not here: a credit belongs to one message, and lasts until the other shard has
-//! replied, though the request may have been dropped. The same goes for the broker's bounds on such messages.
+//! Cross-shard message credits are not tracked here: a credit belongs to one message and lasts until the other shard
+//! replies, even if the request was dropped. The same applies to the broker's limits on such messages.
 
 use tailwater_broker::fetch::HeldReply;
 use tailwater_shards::sync::Permit;
@@ -20,7 +21,7 @@ use tailwater_shards::{Counter, count};
 
 use crate::request_memory::{Charge, RequestMemory};
 
-/// Dropping it gives everything back. The default holds nothing.
+/// The resources held by one request, released on drop. The default holds nothing.
 #[derive(Debug, Default)]
 pub(crate) struct Admission {
     frame: Option<Charge>,
@@ -31,7 +32,7 @@ pub(crate) struct Admission {
 }
 
 impl Admission {
-    /// Of a request whose frame has been read.
+    /// Creates the admission of a request whose frame has been read.
     pub(crate) fn new(frame: Charge) -> Self {
         Self {
             frame: Some(frame),
@@ -39,8 +40,8 @@ impl Admission {
         }
     }
 
-    /// Moves the frame to the memory of requests that wait for long. `false`: there is no room, and the
-    /// request must not wait.
+    /// Moves the request's memory to the pool for long-polling requests. Returns `false` if that pool is full, in which
+    /// case the request must not wait.
     pub(crate) fn park(&mut self, memory: &RequestMemory) -> bool {
         let mut charges = self.frame.iter_mut().chain(&mut self.working);
         let parked = charges.all(|charge| memory.park(charge));
@@ -50,7 +51,7 @@ impl Admission {
         parked
     }
 
-    /// Nothing of the frame is kept any more, or it counts elsewhere.
+    /// Releases the frame's memory, once the frame is dropped or accounted for elsewhere.
     pub(crate) fn release_frame(&mut self) {
         self.frame = None;
     }
@@ -75,22 +76,22 @@ impl Admission {
         self.working = None;
     }
 
-    /// The request's turn has come to make a large answer.
+    /// Records the permit to build a large response.
     pub(crate) fn take_turn(&mut self, turn: Permit) {
         assert!(
             self.turn.is_none() && self.answer.is_none(),
-            "taken in order"
+            "resources must be acquired in order"
         );
         self.turn = Some(turn);
     }
 
-    /// Releases the frame and the turn once the response is encoded, and keeps the response's memory instead.
+    /// Releases the frame and the permits once the response is encoded, and keeps the response's memory instead.
     pub(crate) fn answered(&mut self, answer: Option<HeldReply>) {
         (self.frame, self.lagging_permit, self.turn) = (None, None, None);
         self.answer = answer;
     }
 
-    /// What the answer holds.
+    /// Returns the response's memory reservation.
     pub(crate) fn answer(&mut self) -> Option<&mut HeldReply> {
         self.answer.as_mut()
     }

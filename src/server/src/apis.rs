@@ -1,7 +1,7 @@
-//! The table of APIs on this floor: how requests of each are treated, and which handler each has.
-//! `tailwater_wire::api` has their keys, versions and shapes.
+//! The server's API table: the ordering, response size class, required permissions and handler of each Kafka API. API
+//! keys, versions and schemas are in `tailwater_wire::api`.
 //!
-//! An API without its row, or a row without what its user has to be allowed to do, does not compile.
+//! An API without a row, or a row without its permissions, does not compile.
 
 use tailwater_security::{Operation, ResourceType};
 use tailwater_wire::{ApiKey, Request, Response};
@@ -11,46 +11,46 @@ use crate::handlers;
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
-/// How requests of an API are treated on their way.
+/// The scheduling and authorization properties of one API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Api {
-    /// When one may begin.
+    /// When a request may start relative to others on its connection.
     pub(crate) begins: Begins,
-    /// How large an answer may be.
+    /// The size class of the response.
     pub(crate) answer: Answer,
-    /// What its user may have to be allowed to do, and with what: its handler asks for each resource.
+    /// The permissions that the handler may check, once for each resource in the request.
     pub(crate) needs: Needs,
 }
 
-/// Operations, each with the kind of resource that it is done with.
+/// Pairs of an ACL operation and the resource type that it applies to.
 pub(crate) type Needs = &'static [(Operation, ResourceType)];
 
-/// Whether an answer may be large, and so is made in its turn: see `large_replies`.
+/// The size class of a response, which decides whether building it needs a permit from `large_replies`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Answer {
-    /// As large as its request at most.
+    /// No larger than the request.
     Small,
-    /// Large, of what this shard's own image has.
+    /// Large, built from this shard's metadata image.
     FromImage,
-    /// Large, of what other shards or a disk may have to tell.
+    /// Large, and may need data from other shards or the disk.
     FromOthers,
     /// Can be far larger than both the request and the broker's state, because the request can name the same item
     /// many times. The handler reads state through a [`ResponseBudget`](tailwater_broker::ResponseBudget).
     Budgeted,
-    /// Nobody can say before other members are there: then it has its turn.
+    /// The size is unknown until other group members arrive, so the permit is acquired afterwards.
     FromMembers,
-    /// It takes care of its memory itself.
+    /// The handler does its own memory accounting.
     Charged,
 }
 
-/// A row: when a request begins, how large its answer may be, what its user needs, and its handler.
+/// Defines the API table. Each row gives the ordering, response class, required permissions and handler.
 macro_rules! api_table {
     (
         by the router { $($own:ident: $own_begins:ident, $own_answer:ident, $own_needs:tt;)* }
         by a handler { $($name:ident: $begins:ident, $answer:ident, $needs:tt => $file:ident::$handler:ident$(.$wait:tt)?;)* }
     ) => {
         impl Api {
-            /// The API's row.
+            /// Returns the table row of `api`.
             pub(crate) const fn of(api: ApiKey) -> Api {
                 match api {
                     $(ApiKey::$own => api_table!($own_begins, $own_answer, $own_needs),)*
@@ -59,11 +59,11 @@ macro_rules! api_table {
             }
         }
 
-        /// Has the API's handler answer.
+        /// Calls the handler of the request's API.
         pub(crate) async fn dispatch(shard: &Shard, context: &RequestContext, body: Request) -> Response {
             match body {
                 $(Request::$name(body) => handlers::$file::$handler(shard, context, body)$(.$wait)?,)*
-                $(Request::$own(_))|* | Request::UnsupportedApiVersions => unreachable!("the router answers these"),
+                $(Request::$own(_))|* | Request::UnsupportedApiVersions => unreachable!("the router handles these APIs"),
             }
         }
     };
@@ -77,7 +77,8 @@ macro_rules! api_table {
 }
 
 api_table! {
-    // A produce overlaps others, a fetch holds memory until its reply is sent, and a login may end the connection.
+    // Special cases: Produce is pipelined, Fetch holds memory until its response is sent, and SASL may close the
+    // connection.
     by the router {
         Produce: Overlapping, Charged, [Write Topic, Write TransactionalId];
         Fetch: AloneAndParks, Charged, [Read Topic];
@@ -86,11 +87,11 @@ api_table! {
     }
     by a handler {
         ListOffsets: Alone, Small, [Describe Topic] => list_offsets::handle.await;
-        // One that creates topics is `FromOthers`.
+        // A Metadata request that auto-creates topics is `FromOthers`.
         Metadata: Alone, FromImage, [Describe Topic, Create Topic, Create Cluster, Describe Cluster]
             => metadata::handle.await;
         OffsetCommit: Alone, Small, [Read Group, Read Topic] => offset_commit::handle.await;
-        // As many groups, members and offsets as the coordinators hold.
+        // Group responses grow with the groups, members and offsets that the coordinators hold.
         OffsetFetch: Alone, Budgeted, [Describe Group, Describe Topic] => offset_fetch::handle.await;
         FindCoordinator: Alone, Small, [Describe Group, Describe TransactionalId] => find_coordinator::handle.await;
         JoinGroup: AloneAndParks, FromMembers, [Read Group, Describe Topic] => join_group::handle.await;
@@ -100,14 +101,14 @@ api_table! {
         DescribeGroups: Alone, Budgeted, [Describe Group] => describe_groups::handle.await;
         ListGroups: Alone, FromOthers, [Describe Group, Describe Cluster] => list_groups::handle.await;
         ApiVersions: Alone, Small, [] => api_versions::handle;
-        // Its answer has all configurations of each topic.
+        // The response includes every config of each topic.
         CreateTopics: Alone, Budgeted, [Create Cluster, Create Topic, DescribeConfigs Topic]
             => create_topics::handle.await;
         DeleteTopics: Alone, Small, [Delete Cluster, Delete Topic, Describe Topic] => delete_topics::handle.await;
         DeleteRecords: Alone, Small, [Delete Topic] => delete_records::handle.await;
         OffsetForLeaderEpoch: Alone, Small, [ClusterAction Cluster, Describe Topic]
             => offset_for_leader_epoch::handle.await;
-        // They may wait until the last transaction has ended everywhere.
+        // These requests may wait until the previous transaction's markers are written to all partitions.
         InitProducerId: AloneAndParks, Small, [Write TransactionalId, IdempotentWrite Cluster, Write Topic]
             => init_producer_id::handle.await;
         AddPartitionsToTxn: AloneAndParks, Small, [Write TransactionalId, Write Topic, ClusterAction Cluster]
@@ -117,7 +118,7 @@ api_table! {
         TxnOffsetCommit: AloneAndParks, Small, [Write TransactionalId, Read Group, Read Topic]
             => txn_offset_commit::handle.await;
         WriteTxnMarkers: Alone, Small, [Alter Cluster, ClusterAction Cluster] => write_txn_markers::handle.await;
-        // As many producers, partitions and ids as there are.
+        // These responses grow with the number of producers, partitions and transactional IDs.
         DescribeProducers: Alone, Budgeted, [Read Topic] => describe_producers::handle.await;
         DescribeTransactions: Alone, Budgeted, [Describe TransactionalId, Describe Topic]
             => describe_transactions::handle.await;
@@ -135,7 +136,7 @@ api_table! {
         ConsumerGroupDescribe: Alone, Budgeted, [Describe Group, Describe Topic]
             => consumer_group_describe::handle.await;
         DescribeTopicPartitions: Alone, FromImage, [Describe Topic] => describe_topic_partitions::handle.await;
-        // As many as there are.
+        // These responses grow with the number of ACLs, quotas, credentials or tokens.
         DescribeAcls: Alone, FromImage, [Describe Cluster] => acls::describe.await;
         CreateAcls: Alone, Small, [Alter Cluster] => acls::create.await;
         DeleteAcls: Alone, FromOthers, [Alter Cluster] => acls::delete.await;

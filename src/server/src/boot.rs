@@ -1,4 +1,4 @@
-//! From a data directory to a broker on every shard.
+//! Recovers the data directory and starts storage and the broker on each shard.
 
 use std::time::Duration;
 
@@ -14,21 +14,21 @@ use crate::error::StartError;
 use crate::memory::MemoryPlan;
 use crate::program::Program;
 
-/// A start that waited this long for the process before says so.
+/// Startup reports its wait for the previous process's writes if it took at least this many ms.
 const WAITED_MS_TOLD: u64 = 500;
 
-/// What one shard starts with.
+/// The recovered state that one shard starts from.
 pub(crate) struct Seed {
     storage: ShardSeed,
     broker: BrokerSeed,
 }
 
-/// What a recovery found.
+/// The result of recovery.
 pub(crate) struct Recovery {
     pub(crate) cluster_id: Uuid,
-    /// What there is to tell of it.
+    /// The recovery summary for the startup banner.
     pub(crate) told: String,
-    /// One for each shard, in order.
+    /// The recovered state of each shard, in shard order.
     pub(crate) seeds: Vec<Seed>,
 }
 
@@ -56,7 +56,7 @@ pub(crate) async fn recover(program: &Program) -> Result<Recovery, StartError> {
     )
     .await
     .map_err(|error| StartError::Storage(error.to_string()))?;
-    let metadata = state.expect("a recovery asks for the topics");
+    let metadata = state.expect("recovery replays the metadata log");
     let mut told = tell(&recovered.report);
     if let Some(sentence) = metadata.too_large_batches() {
         tracing::warn!("{sentence}");
@@ -79,7 +79,7 @@ pub(crate) async fn recover(program: &Program) -> Result<Recovery, StartError> {
     })
 }
 
-/// What storage is told.
+/// Derives the storage configuration from the server and broker settings.
 pub(crate) fn storage_config(config: &ServerConfig, settings: &BrokerSettings) -> StorageConfig {
     let memory = MemoryPlan::of(config).caches_bytes;
     let defaults = StorageConfig::new(&config.data_dir);
@@ -97,36 +97,36 @@ pub(crate) fn storage_config(config: &ServerConfig, settings: &BrokerSettings) -
     }
 }
 
-/// What was recovered, for the block that a start prints.
+/// Formats the recovery summary for the startup banner.
 fn tell(report: &RecoveryReport) -> String {
     if report.new_directory {
-        return "nothing: a new data directory".to_owned();
+        return "none (new data directory)".to_owned();
     }
     let mut told = format!(
-        "{} partitions; {} commits, {} KiB replayed",
+        "{} partitions; {} WAL batches, {} KiB replayed",
         report.partitions,
         report.commits,
         report.replayed_bytes.div_ceil(1024),
     );
     if report.waited_ms >= WAITED_MS_TOLD {
         let waited = Duration::from_millis(report.waited_ms);
-        told += &format!("; waited {waited:?} until what the process before wrote had landed");
+        told += &format!("; waited {waited:?} for the previous process's writes to complete");
     }
     if report.torn_tails > 0 {
-        told += &format!("; {} torn tails cut off", report.torn_tails);
+        told += &format!("; {} torn tails truncated", report.torn_tails);
     }
     for damage in &report.damage {
         told += &format!("; {damage}");
     }
     for partition in &report.out_of_service {
-        told += &format!("; {partition} is out of service");
+        told += &format!("; {partition} is offline");
     }
     if report.unknown_losses {
         told += "; some partitions may have lost their last records";
     }
     for kept in &report.kept_directories {
         told += &format!(
-            "; {} is of no known topic and is kept, as what named it may be lost",
+            "; {} belongs to no known topic; kept because its metadata may be lost",
             kept.display()
         );
     }

@@ -1,8 +1,7 @@
-//! What all shards have of one kind, connections or partitions, for whoever asks from outside of them.
+//! On-demand listing of the connections or partitions of all shards, for callers outside the shards.
 //!
-//! Owns the question and the answers. It costs a shard nothing until somebody asks: then its task is woken
-//! and writes down what the shard has. Whoever asks waits on a thread of its own, for a second at most: a
-//! shard that does not answer by then is left out.
+//! A query costs a shard nothing until it is made: it then wakes a task that lists the shard's items. The caller blocks
+//! its own thread for at most one second; shards that have not responded by then are omitted.
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
@@ -13,40 +12,40 @@ use std::time::Duration;
 
 use tailwater_broker::PartitionFigures;
 
-/// How long is waited for all shards.
+/// The maximum time that a query waits for all shards.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// A connection, as operators see it.
+/// A snapshot of one connection, for the admin API.
 #[derive(Debug, Clone)]
 pub struct ConnectionInfo {
-    /// The shard that serves it.
+    /// The shard that serves the connection.
     pub shard: u16,
-    /// Who is at the other end.
+    /// The client's address.
     pub peer: Option<SocketAddr>,
-    /// Its name for itself.
+    /// The client ID.
     pub client: Arc<str>,
-    /// Who has logged in, as `User:NAME`; empty before that.
+    /// The principal, as `User:NAME`; empty before authentication.
     pub user: Arc<str>,
-    /// Since when it is open.
+    /// Time since the connection was opened.
     pub open_for: Duration,
-    /// For how long nothing has happened; `None` while a request is in flight.
+    /// Time since the last activity; `None` while a request is in flight.
     pub idle_for: Option<Duration>,
-    /// How many have been answered.
+    /// The number of completed requests.
     pub requests: u64,
-    /// Bytes that came.
+    /// Bytes received.
     pub received: u64,
-    /// Bytes that went.
+    /// Bytes sent.
     pub sent: u64,
-    /// Bytes of memory that others may wait for.
+    /// Bytes of the shard's request and response memory that the connection holds.
     pub held: u64,
 }
 
-/// What operators may ask for.
+/// The queries available to the admin API.
 #[derive(Debug, Clone)]
 pub struct Censuses {
-    /// Of connections.
+    /// Lists connections.
     pub connections: Census<ConnectionInfo>,
-    /// Of partitions, with the shard that owns each.
+    /// Lists partitions, each with the shard that owns it.
     pub partitions: Census<(u16, PartitionFigures)>,
 }
 
@@ -64,10 +63,10 @@ struct Row {
     waker: Mutex<Option<Waker>>,
 }
 
-/// Of each shard the question that was answered last, and the answer.
+/// For each shard, the sequence number of the last query it served, and the result.
 type Answers<T> = Vec<(u64, Vec<T>)>;
 
-/// Tells of all there are. Clones are the same.
+/// A handle that lists items from all shards. Clones share state.
 #[derive(Debug, Clone)]
 pub struct Census<T> {
     inner: Arc<Inner<T>>,
@@ -75,7 +74,7 @@ pub struct Census<T> {
 
 #[derive(Debug)]
 struct Inner<T> {
-    /// The number of the last question.
+    /// The sequence number of the latest query.
     asked: AtomicU64,
     rows: Box<[Row]>,
     answers: Mutex<Answers<T>>,
@@ -95,7 +94,7 @@ impl<T: Clone> Census<T> {
         }
     }
 
-    /// Asks all shards, and waits for a second at most. For any thread but theirs.
+    /// Queries all shards, blocking for at most one second. Must not be called on a shard thread.
     pub fn take(&self) -> Vec<T> {
         let inner = &*self.inner;
         let number = inner.asked.fetch_add(1, Ordering::SeqCst) + 1;
@@ -103,7 +102,7 @@ impl<T: Clone> Census<T> {
             let waker = row.waker.lock().unwrap_or_else(PoisonError::into_inner);
             waker.as_ref().map(Waker::wake_by_ref).is_some()
         };
-        // A shard that has had no connection yet has nobody to answer.
+        // A shard that has never had a connection has no responder task yet.
         let asked: Vec<bool> = inner.rows.iter().map(wake).collect();
         let answers = inner.answers.lock().unwrap_or_else(PoisonError::into_inner);
         let is_missing = |answers: &mut Answers<T>| {
@@ -118,7 +117,7 @@ impl<T: Clone> Census<T> {
         answered.flat_map(|(_, all)| all).cloned().collect()
     }
 
-    /// Answers for a shard, for ever, what `list` has then.
+    /// Serves queries for `shard` forever, responding with the current result of `list`.
     pub(crate) async fn answer(self, shard: u16, list: impl Fn() -> Vec<T>) {
         let inner = &*self.inner;
         let mut answered = 0;

@@ -1,6 +1,6 @@
-//! What a server is told at its start: plain values, every one typed and with its unit.
+//! The server's startup configuration, as typed values with units.
 //!
-//! Reading files, flags and environment is the program's business, not this crate's.
+//! Reading files, flags and environment variables is left to the caller.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,53 +16,54 @@ use crate::memory::MemoryPlan;
 use crate::request_memory::large_frames_bytes;
 use crate::security::{FirstUser, Protocol, Sasl};
 
-/// Kafka's name for the largest frame.
+/// The Kafka config key for the maximum request size.
 const REQUEST_BYTES_MAX: &str = "socket.request.max.bytes";
 
-/// Host and port that clients are told to connect to.
+/// The host and port advertised to clients.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Advertised {
-    /// A name or an address, as it appears in Metadata: an IPv6 address without brackets.
+    /// A hostname or address as it appears in Metadata responses; IPv6 addresses have no brackets.
     pub host: String,
-    /// The port; 0 means the one that is listened on.
+    /// The port; 0 means the bound port.
     pub port: u16,
 }
 
-/// Shard-direct routing: each shard listens on a port of its own and is told to clients as a broker
-/// of its own, so that a request comes where its partition is.
+/// Shard-direct routing: each shard listens on its own port and is advertised as a separate broker, so that requests
+/// arrive at the shard that owns their partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShardDirect {
-    /// Shard i listens on this port + i, at the address of `listen`; 0 takes any free ones.
+    /// Shard i listens on this port + i, at the IP address of `listen`; 0 picks any free ports.
     pub port_base: u16,
-    /// What clients are told: shard i is at this port + i, or with port 0 at the one it listens on.
-    /// `None` is the addresses listened on.
+    /// The advertised address: shard i is at this port + i, or at its bound port if this port is 0. `None` advertises
+    /// the bound addresses.
     pub advertise: Option<Advertised>,
 }
 
-/// An address to accept clients on, and what is asked of them there.
+/// A listener's address and security settings.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ListenerConfig {
-    /// Its name as `listeners` has it, in upper case.
+    /// The listener's name in `listeners`, in upper case.
     pub name: String,
-    /// The address; port 0 takes any free one.
+    /// The address to bind; port 0 picks any free port.
     pub listen: SocketAddr,
-    /// What clients are told; `None` is the address listened on, which must then be one that
-    /// clients can connect to: not 0.0.0.0. Refused with `shard_direct`, which says it itself.
+    /// The advertised address. `None` advertises the bound address, which must then not be 0.0.0.0. Must be `None` with
+    /// `shard_direct`, which has its own advertised address.
     pub advertise: Option<Advertised>,
-    /// Each shard as a broker of its own; `None` is one broker for all. The same for all listeners.
+    /// Advertises each shard as a separate broker; `None` advertises a single broker. Must be set on all listeners or
+    /// none.
     pub shard_direct: Option<ShardDirect>,
-    /// How connections are encrypted, if they are.
+    /// TLS settings; `None` for plaintext.
     pub tls: Option<ServerTls>,
-    /// How clients log in, if they have to.
+    /// SASL settings; `None` if clients do not authenticate with SASL.
     pub sasl: Option<Sasl>,
-    /// Whether its certificate is its own, and not what `ssl.keystore.location` names for all listeners.
+    /// Whether the listener overrides the global `ssl.keystore.location`.
     pub has_own_keystore: bool,
     /// `ssl.principal.mapping.rules`.
     pub principal_mapping: String,
 }
 
 impl ListenerConfig {
-    /// One that lets everybody in, unencrypted.
+    /// Creates a listener without TLS or authentication.
     pub fn plaintext(listen: SocketAddr) -> Self {
         Self {
             name: "PLAINTEXT".to_owned(),
@@ -76,7 +77,7 @@ impl ListenerConfig {
         }
     }
 
-    /// What it speaks.
+    /// Returns the listener's security protocol.
     pub fn protocol(&self) -> Protocol {
         Protocol {
             encrypts: self.tls.is_some(),
@@ -85,38 +86,38 @@ impl ListenerConfig {
     }
 }
 
-/// The user that the operators' console is, where clients have to log in.
+/// The user name of the web console on listeners that require authentication.
 pub const CONSOLE_USER: &str = "tailwater-console";
 
-/// What is the same for all listeners of who comes in.
+/// Security settings shared by all listeners.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct SecurityConfig {
     /// `delegation.token.secret.key`.
     pub token_secret: Option<Secret>,
-    /// Who can log in from the first start on.
+    /// The user that is created at first startup.
     pub first_user: Option<FirstUser>,
-    /// Where the audit log is written: a file, or `topic:NAME`.
+    /// The audit log's destination: a file, or `topic:NAME`.
     pub audit_log: Option<String>,
-    /// What [`CONSOLE_USER`] logs in with, from this machine only. Made anew for each process.
+    /// The password of [`CONSOLE_USER`], accepted only from loopback. Generated for each process.
     pub console: Option<Secret>,
 }
 
-/// Bounds on what connections may cost.
+/// Limits on client connections.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConnectionLimits {
-    /// `max.connections`: connections over all shards. One more is closed at once.
+    /// `max.connections`: the limit across all shards. Further connections are closed immediately.
     pub connections_max: usize,
-    /// `max.connections.per.ip`: connections of one address. One more is closed at once.
+    /// `max.connections.per.ip`: the limit per client address. Further connections are closed immediately.
     pub connections_per_ip_max: usize,
-    /// `connections.max.idle.ms`: a connection with nothing in flight is closed after this
-    /// long; a parked fetch is in flight. `None` never closes.
+    /// `connections.max.idle.ms`: a connection with no request in flight is closed after this time; a waiting fetch
+    /// counts as in flight. `None` disables the timeout.
     pub idle_max: Option<Duration>,
     /// `socket.request.max.bytes`: a larger frame closes its connection.
     pub request_bytes_max: usize,
 }
 
 impl Default for ConnectionLimits {
-    /// Kafka's defaults, except that the number of connections is bounded.
+    /// Returns Kafka's defaults, except that the number of connections is limited.
     fn default() -> Self {
         Self {
             connections_max: 100_000,
@@ -127,52 +128,53 @@ impl Default for ConnectionLimits {
     }
 }
 
-/// Everything a server needs to know.
+/// The complete configuration of a server.
 #[derive(Debug, Clone)]
 pub struct ServerConfig {
-    /// Where clients are accepted: one at least.
+    /// The listeners; at least one is required.
     pub listeners: Vec<ListenerConfig>,
-    /// Who comes in.
+    /// Authentication and audit settings.
     pub security: SecurityConfig,
-    /// Directory of the log. Made if it does not exist.
+    /// The data directory. Created if it does not exist.
     pub data_dir: PathBuf,
     /// Directory of the write-ahead log; `None` is inside the data directory.
     pub wal_dir: Option<PathBuf>,
-    /// Directory of the shards' staging rings, from the data directory; `None`: acks=1 waits for its write.
+    /// Directory of the shards' staging buffers, relative to the data directory. With `None`, acks=1 waits for the WAL
+    /// write.
     pub staging_dir: Option<PathBuf>,
     /// Size of each shard's write-ahead log, in bytes.
     pub wal_bytes: u64,
-    /// The most that one commit holds, in bytes, unless one batch is larger.
+    /// The maximum size of one WAL batch in bytes, unless a single record batch is larger.
     pub commit_bytes_max: usize,
-    /// Commits of one shard that are on their way to the disk at once.
+    /// The maximum number of concurrent WAL writes per shard.
     pub commits_in_flight_max: usize,
-    /// Free bytes kept on the disk: below it appends are refused.
+    /// Appends are rejected while free disk space is below this many bytes.
     pub disk_reserve_bytes: u64,
     /// This broker's id.
     pub node_id: i32,
-    /// The cores to pin shards to, one a shard; their number is the number of shards.
+    /// The CPUs to pin shards to, one per shard. The length is the number of shards.
     pub cpus: Vec<usize>,
-    /// How shards wait.
+    /// Whether idle shards sleep or busy-poll.
     pub poll: Poll,
-    /// What the shards run on.
+    /// The I/O engine; `None` selects one automatically.
     pub engine: Option<Engine>,
-    /// 99.9 of a hundred durable acknowledgements are to take no longer: the background gives way for it.
-    /// `None` leaves the background what it may always have.
+    /// The target p99.9 latency of durable acknowledgements. Background I/O is throttled to meet it. `None` disables
+    /// this throttling.
     pub latency_target: Option<Duration>,
     /// Memory for all shards together, in bytes: request frames, write buffers and read caches.
     pub memory_bytes: u64,
-    /// Bounds on connections.
+    /// Connection limits.
     pub limits: ConnectionLimits,
-    /// Kafka's broker keys that the broker knows (`num.partitions`, `log.retention.ms`, ...),
-    /// as text: the `broker` crate parses and refuses them by name.
+    /// Kafka broker configs (`num.partitions`, `log.retention.ms`, ...) as text. The `broker` crate parses and
+    /// validates them.
     pub broker: BTreeMap<String, String>,
-    /// Which topics of another cluster it copies, if any.
+    /// The topics to mirror from another cluster, if any.
     pub shadow: Option<ShadowConfig>,
 }
 
 impl ServerConfig {
-    /// Kafka's broker keys: those that were set, and under Kafka's names what the fields above
-    /// say, so that clients who ask are told what holds.
+    /// Returns the broker configs that were set, plus this struct's fields under their Kafka names, so that
+    /// DescribeConfigs reports the effective values.
     pub(crate) fn broker_pairs(&self) -> BTreeMap<String, String> {
         let mut pairs = self.broker.clone();
         let mut put = |name: &str, value: String| pairs.insert(name.to_owned(), value);
@@ -185,7 +187,7 @@ impl ServerConfig {
         let listeners = self.listeners.iter();
         let listeners = listeners.map(|own| format!("{}://{}", own.name, own.listen));
         put("listeners", listeners.collect::<Vec<_>>().join(","));
-        // What a shard's memory allows may be less than the default.
+        // A shard's memory may allow less than the default.
         let request = self.request_bytes_max();
         if request < self.limits.request_bytes_max {
             put(REQUEST_BYTES_MAX, request.to_string());
@@ -195,20 +197,19 @@ impl ServerConfig {
             Some(format!("{}://{}", own.name, host_and_port(host, *port)))
         });
         let told = told.collect::<Vec<_>>().join(",");
-        // With ports for each shard it has to be known as set; each shard says its own.
+        // With shard-direct routing the key must count as set; each shard supplies its own value.
         if !told.is_empty() || self.has_shard_ports() {
             put("advertised.listeners", told);
         }
         pairs
     }
 
-    /// Whether each shard is a broker of its own.
+    /// Returns whether each shard is advertised as a separate broker.
     pub(crate) fn has_shard_ports(&self) -> bool {
         self.listeners.iter().any(|own| own.shard_direct.is_some())
     }
 
-    /// The largest frame that is let in: as configured, or what a shard's request memory has for
-    /// large frames.
+    /// Returns the maximum request size: the configured value, capped by a shard's memory pool for large frames.
     pub(crate) fn request_bytes_max(&self) -> usize {
         let held = large_frames_bytes(MemoryPlan::of(self).requests_bytes);
         let held = usize::try_from(held).unwrap_or(usize::MAX);

@@ -1,9 +1,8 @@
-//! The ports of a server: who listens where, and who may come in.
+//! Binds the server's ports, accepts connections and assigns them to shards.
 //!
-//! The bootstrap port is shard 0's, and what comes there goes to the shard with the fewest
-//! connections. With shard-direct routing each shard listens on a port of its own too: what comes
-//! there stays on that shard, and is answered by that shard alone. Shard 0 counts the connections of
-//! all ports, so that the limits hold for all of them together.
+//! Shard 0 owns the bootstrap port and assigns its connections to the shard with the fewest. With shard-direct routing
+//! each shard also listens on its own port, whose connections stay on that shard and are served by it alone. Shard 0
+//! counts the connections of all ports, so that limits apply to their total.
 
 use std::cell::RefCell;
 use std::io::ErrorKind;
@@ -20,11 +19,11 @@ use crate::limits::{LISTEN_RETRY_INTERVAL, LISTEN_RETRY_MAX};
 use crate::program::{Answer, ListenerIndex, Message, Node};
 use crate::seats::{Pace, Seat, Seats, Turned};
 
-/// A shard's part in the ports.
+/// A shard's listening sockets and connection quotas.
 pub(crate) struct Doors {
-    /// Those of shard 0 are the only ones that are used.
+    /// Used only on shard 0.
     seats: RefCell<Seats>,
-    /// The shard's own ports, of each listener, from when it listens until it accepts.
+    /// The shard's own sockets, one per listener, held between binding and the start of accepting.
     own: RefCell<Vec<Listener>>,
 }
 
@@ -37,8 +36,8 @@ impl Doors {
     }
 }
 
-/// Listens. The kernel gives a killed process's address free only when it is done with what that
-/// had in flight, which may be after the process is gone: a while is waited.
+/// Binds `addr`, retrying briefly if it is in use. The kernel releases a killed process's address only after its
+/// in-flight I/O completes, which may be after the process has exited.
 pub(crate) async fn bind(addr: SocketAddr) -> std::io::Result<Listener> {
     let until = now() + LISTEN_RETRY_MAX;
     loop {
@@ -51,7 +50,7 @@ pub(crate) async fn bind(addr: SocketAddr) -> std::io::Result<Listener> {
     }
 }
 
-/// Has each shard listen on its own ports, if it is to have any: where each does. Runs on shard 0.
+/// Makes each shard bind its own ports, if any, and returns the bound addresses. Runs on shard 0.
 pub(crate) async fn listen_at_shards(
     mesh: &Mesh<Message, Answer>,
     addrs: Vec<Vec<SocketAddr>>,
@@ -70,7 +69,7 @@ pub(crate) async fn listen_at_shards(
             }
             _ => {
                 return Err(StartError::Engine(
-                    "a shard ended while it started".to_owned(),
+                    "a shard exited during startup".to_owned(),
                 ));
             }
         }
@@ -79,8 +78,7 @@ pub(crate) async fn listen_at_shards(
 }
 
 impl Node {
-    /// Listens on this shard's own ports. Who connects waits in the backlog until [`Node::accept_own`]
-    /// takes it.
+    /// Binds this shard's own ports. Clients wait in the backlog until [`Node::accept_own`] runs.
     pub(crate) async fn listen(
         &self,
         addrs: Vec<SocketAddr>,
@@ -95,7 +93,7 @@ impl Node {
         Ok(listening)
     }
 
-    /// Accepts at this shard's own ports once all shards stand, until the server stops.
+    /// Accepts on this shard's own ports, from when all shards have started until shutdown.
     pub(crate) async fn accept_own(self: Rc<Self>, mesh: Mesh<Message, Answer>) {
         let stopped = self.program.shutdown();
         let accepting = async {
@@ -112,7 +110,7 @@ impl Node {
         select(accepting.boxed_local(), stopped.triggered().boxed_local()).await;
     }
 
-    /// Accepts at a listener's bootstrap port, for ever. Runs on shard 0.
+    /// Accepts on a listener's bootstrap port forever. Runs on shard 0.
     pub(crate) async fn accept_for_all(
         self: &Rc<Self>,
         index: ListenerIndex,
@@ -123,13 +121,13 @@ impl Node {
         accept(listener, take).await;
     }
 
-    /// A seat for a connection from that address on that shard's own port. Runs on shard 0.
+    /// Acquires a permit for a connection from `address` to the port of `shard`. Runs on shard 0.
     pub(crate) async fn admit(&self, shard: ShardId, address: IpAddr) -> Result<Seat, Turned> {
         self.pace(address).await?;
         self.doors.seats.borrow_mut().admit_to(shard, address)
     }
 
-    /// Leaves a connection waiting, and those behind it, if they come too fast. Runs on shard 0.
+    /// Applies the connection rate limits, delaying this connection and those queued after it. Runs on shard 0.
     async fn pace(&self, address: IpAddr) -> Result<(), Turned> {
         let Some(image) = self.image() else {
             return Ok(());
@@ -162,8 +160,8 @@ impl Node {
         match admitted {
             Err(turned) => turn_away(peer, turned),
             Ok((ShardId(0), seat)) => self.serve(accepted, seat, listener),
-            // The order of connections means nothing: nobody waits for the answer. A full mesh
-            // makes the next connection wait in the listener's backlog.
+            // Connections need no ordering, so the response is not awaited. If the cross-shard queue is full, the next
+            // connection waits in the listener's backlog.
             Ok((shard, seat)) => {
                 drop(
                     mesh.send(shard, Message::Accepted(accepted, seat, listener))
@@ -173,7 +171,7 @@ impl Node {
         }
     }
 
-    /// One connection after the other: while shard 0 is asked, the next waits in the backlog.
+    /// Requests a permit from shard 0, then serves the connection. The next connection waits in the backlog meanwhile.
     async fn let_in(
         &self,
         mesh: &Mesh<Message, Answer>,
@@ -184,7 +182,7 @@ impl Node {
         match mesh.call(ShardId(0), Message::Admit(peer.ip())).await {
             Ok(Answer::Admitted(Ok(seat))) => self.serve_direct(accepted, seat, listener),
             Ok(Answer::Admitted(Err(turned))) => turn_away(peer, turned),
-            // Shard 0 is going down, and with it the process.
+            // Shard 0 is shutting down, and with it the process.
             _ => {}
         }
     }
@@ -192,5 +190,5 @@ impl Node {
 
 fn turn_away(peer: SocketAddr, turned: Turned) {
     count(turned.counter());
-    tracing::debug!(%peer, "connection closed at once: {turned}");
+    tracing::debug!(%peer, reason = %turned, "connection rejected");
 }

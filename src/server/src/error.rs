@@ -1,33 +1,33 @@
-//! Why a server did not start, and why it ended.
+//! Errors of server startup and of a running server.
 
 use std::net::SocketAddr;
 
-/// Why the server did not start. Each prints as one sentence; nothing was served.
+/// A startup failure. Each variant displays as one sentence. No request was served.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// A value that cannot be lived by.
+    /// The configuration is invalid.
     #[error("{0}")]
     Config(String),
     /// The executors could not be started.
     #[error("{0}")]
     Engine(String),
-    /// The data directory was refused.
+    /// The data directory could not be opened or recovered.
     #[error("{0}")]
     Storage(String),
-    /// The address could not be listened on.
+    /// A listener could not be bound.
     #[error("cannot listen on {addr}: {error}")]
     Listen {
-        /// The address asked for.
+        /// The requested address.
         addr: SocketAddr,
-        /// What the system said.
+        /// The operating system's error.
         error: std::io::Error,
     },
 }
 
-/// Why a server that had started did not end in an orderly way.
+/// An abnormal exit of a running server.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
-    /// A shard's executor ended by itself.
+    /// A shard's executor exited unexpectedly.
     #[error("{0}")]
     Shard(String),
 }

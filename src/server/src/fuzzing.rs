@@ -1,5 +1,5 @@
-//! For the fuzz targets alone: the frame reader over a stream cut anywhere. Nothing here is part of
-//! the program.
+//! Entry points for fuzz targets: runs the frame reader over an arbitrarily split stream. Not part of the broker
+//! binary.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -15,7 +15,7 @@ use crate::request_memory::RequestMemory;
 
 pub use crate::security::TlsRecords;
 
-/// A stream's chunks, one read each, then its end.
+/// A source that returns one chunk per read, then end of stream.
 struct Chunks(RefCell<VecDeque<Bytes>>);
 
 impl ByteSource for Chunks {
@@ -34,8 +34,8 @@ impl ByteSource for Chunks {
     }
 }
 
-/// The frames of a stream that comes in these chunks, none of them empty, and why there are no
-/// more. At the end all memory has been given back.
+/// Reads frames from non-empty `chunks`, and returns them with the error that ended the stream, if any. Asserts that
+/// all memory is released at the end.
 pub async fn frames(
     chunks: Vec<Bytes>,
     frame_bytes_max: usize,
@@ -56,7 +56,7 @@ pub async fn frames(
             Ok(Some(frame)) => {
                 let held = memory_bytes - memory.available();
                 let bytes = frame.bytes.len() as u64;
-                // And what has been read ahead of the next.
+                // Read-ahead bytes of the next frame may be charged too.
                 let most = bytes + READ_STEP_BYTES as u64;
                 assert!((bytes..=most).contains(&held), "{held} for {bytes}");
                 frames.push(frame.bytes);
@@ -65,6 +65,6 @@ pub async fn frames(
             Err(error) => break Some(error.to_string()),
         }
     };
-    assert_eq!(memory.available(), memory_bytes, "all of it given back");
+    assert_eq!(memory.available(), memory_bytes, "all memory is released");
     (frames, ended)
 }

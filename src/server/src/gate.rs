@@ -1,4 +1,4 @@
-//! A gate that opens for all shards once every one of them has come to it.
+//! A barrier across shards.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tailwater_shards::{Shutdown, timeout};
 
-/// Clones are the same gate.
+/// A single-use barrier that opens once every shard has reached it. Clones share state.
 #[derive(Clone)]
 pub(crate) struct Gate {
     missing: Arc<AtomicUsize>,
@@ -14,7 +14,7 @@ pub(crate) struct Gate {
 }
 
 impl Gate {
-    /// A gate for that many shards.
+    /// Creates a barrier for `shards` shards.
     pub(crate) fn new(shards: u16) -> Self {
         Self {
             missing: Arc::new(AtomicUsize::new(usize::from(shards))),
@@ -22,13 +22,12 @@ impl Gate {
         }
     }
 
-    /// Comes to the gate, once for each shard, and waits until all have. A shard that never comes
-    /// keeps the others for no longer than `within`.
+    /// Waits until all shards have arrived, or for at most `within`. Each shard must call this once.
     pub(crate) async fn pass(&self, within: Duration) {
         if self.missing.fetch_sub(1, Ordering::AcqRel) == 1 {
             self.open.trigger();
         }
-        // Late or not, this shard goes on.
+        // Continue even after a timeout.
         let _opened = timeout(within, self.open.triggered()).await;
     }
 }

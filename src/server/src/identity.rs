@@ -1,4 +1,4 @@
-//! Who this server says it is: one broker, or one for each shard.
+//! The brokers that the server advertises: one for the process, or one per shard.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,27 +10,27 @@ use uuid::Uuid;
 
 use crate::config::ServerConfig;
 
-/// A broker as clients are told of it.
+/// A broker as advertised to clients.
 #[derive(Debug, Clone)]
 pub(crate) struct Node {
-    /// Its id.
+    /// The broker ID.
     pub(crate) id: i32,
-    /// The host that clients are told.
+    /// The advertised host.
     pub(crate) host: StrBytes,
-    /// The port that clients are told.
+    /// The advertised port.
     pub(crate) port: u16,
-    /// Where it stands, for clients that choose by it: `broker.rack`.
+    /// The value of `broker.rack`.
     pub(crate) rack: Option<StrBytes>,
 }
 
 impl Node {
-    /// HOST:PORT, as people write it.
+    /// Formats the address as `HOST:PORT`.
     pub(crate) fn address(&self) -> String {
         host_and_port(&self.host, self.port)
     }
 }
 
-/// HOST:PORT, as people write it: an IPv6 address stands in brackets. Clients are told it without.
+/// Formats `HOST:PORT`, with brackets around an IPv6 address. Metadata responses carry the host without brackets.
 pub(crate) fn host_and_port(host: &str, port: u16) -> String {
     if host.contains(':') {
         format!("[{host}]:{port}")
@@ -39,12 +39,12 @@ pub(crate) fn host_and_port(host: &str, port: u16) -> String {
     }
 }
 
-/// What clients are told of this server. Cheap to clone.
+/// The brokers and cluster ID advertised on one listener. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Identity {
     /// One for the process, or one for each shard, in order.
     nodes: Arc<[Node]>,
-    /// The cluster's id as Kafka writes it.
+    /// The cluster ID in Kafka's format.
     pub(crate) cluster_id: StrBytes,
 }
 
@@ -57,29 +57,29 @@ impl Identity {
         }
     }
 
-    /// All brokers, in the order of their ids.
+    /// Returns all brokers, ordered by ID.
     pub(crate) fn nodes(&self) -> &[Node] {
         &self.nodes
     }
 
-    /// The broker that is the controller: shard 0's.
+    /// Returns the controller, which is shard 0's broker.
     pub(crate) fn controller(&self) -> &Node {
         self.of_shard(ShardId(0))
     }
 
-    /// The broker that a shard is, or is part of.
+    /// Returns the broker that `shard` belongs to.
     pub(crate) fn of_shard(&self, shard: ShardId) -> &Node {
         let index = if self.nodes.len() == 1 {
             0
         } else {
             usize::from(shard.0)
         };
-        self.nodes.get(index).expect("each shard is of a broker")
+        self.nodes.get(index).expect("every shard belongs to a broker")
     }
 }
 
 impl ServerConfig {
-    /// What clients of each listener are told, once it is known where it and the shards listen.
+    /// Builds each listener's identity from the bound bootstrap and shard addresses.
     pub(crate) fn identities(
         &self,
         addrs: &[SocketAddr],
@@ -100,7 +100,7 @@ impl ServerConfig {
     }
 }
 
-/// A uuid as Kafka prints it: URL-safe base64 of its 16 bytes without padding, 22 characters.
+/// Formats a UUID as Kafka does: 22 characters of URL-safe base64 without padding.
 pub(crate) fn kafka_uuid(uuid: Uuid) -> String {
     BASE64_URL_SAFE_NO_PAD.encode(uuid)
 }

@@ -1,17 +1,17 @@
 //! The memory limits for responses other than Produce and Fetch.
 //!
-//! The size of a response is known only after its handler has built it. A shard therefore builds one potentially
-//! large response at a time per queue: the request waits for its *turn*, and keeps it until reply memory has been
-//! reserved for the encoded bytes. Responses from the shard's own metadata image have their own queue, so that they
-//! never wait for a disk or another shard. Clients that lag have their own queues too, so that a client that reads
-//! never waits behind one that does not.
+//! The size of a response is known only after its handler has built it. A shard therefore builds one potentially large
+//! response at a time per queue: the request waits for the queue's permit (its *turn*), and keeps it until response
+//! memory has been reserved for the encoded bytes. Responses from the shard's own metadata image have their own queue,
+//! so that they never wait for a disk or another shard. Slow readers (clients that *lag*) have their own queues too, so
+//! that a client that reads never waits behind one that does not.
 //!
 //! Three limits apply, and a handler cannot bypass them:
 //! - The part of a response that mirrors its request is covered by the request's working memory (`router`).
 //! - State that a request can ask for repeatedly is available only through a [`ResponseBudget`].
 //! - [`LargeReplies::encode`] measures every response, and reserves memory before it encodes.
 //!
-//! A request that waits for its turn while another waits for memory also counts as waiting for memory.
+//! A request that waits for the permit while another waits for memory also counts as waiting for memory.
 
 use std::cell::Cell;
 
@@ -79,9 +79,10 @@ impl LargeReplies {
         context.admission.borrow_mut().take_lagging_permit(permit);
     }
 
-    /// Waits for the request's turn to build a response of this class, unless it needs none.
+    /// Waits for the permit to build a response of this class, unless it needs none.
     ///
-    /// Small requests of all users wait for the turn, so its holder must not wait for anything that a client controls.
+    /// Small requests of all users wait for this permit, so its holder must not wait for anything that a client
+    /// controls.
     pub(crate) async fn turn(&self, context: &RequestContext, class: Answer, lags: bool) {
         context.lags.set(lags);
         let queue = match class {
@@ -116,7 +117,7 @@ impl LargeReplies {
     ) -> Option<(Encoded, Option<HeldReply>)> {
         let header = &context.header;
         if Api::of(header.api).answer == Answer::FromMembers {
-            // It may have waited minutes for other members, so it takes its turn only now.
+            // The request may have waited minutes for other group members, so it acquires the permit only now.
             context.admission.borrow_mut().release_working();
             self.turn(context, Answer::FromImage, lags()).await;
         }

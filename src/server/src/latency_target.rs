@@ -1,12 +1,12 @@
-//! `--latency-target`: the background gives way while durable acknowledgements are later than asked for.
+//! `--latency-target`: throttles background I/O while durable acknowledgements are slower than the target.
 //!
-//! Owns the controller, one a shard. All of them see the acknowledgements of the whole process, for its
-//! shards share a device. Once a second the background's share is halved if more than one acknowledgement
-//! in a thousand was late, and raised by a step if not: so it is found as a sender finds its rate. It never
-//! falls below what frees the log, and a log that is nearly full has all of it: appends that wait for a
-//! file are later than any background makes them.
+//! Each shard runs its own feedback loop, but all observe the acknowledgements of the whole process, because shards
+//! share a device. Once a second the background's share of I/O is halved if more than one acknowledgement in a thousand
+//! was late, and raised by a step otherwise (AIMD). The share never falls below what is needed to free the WAL, and a
+//! nearly full WAL is flushed unthrottled: appends that wait for a free WAL file are delayed more than by any
+//! background I/O.
 //!
-//! Bounds: what is counted is two numbers a shard; the decision is arithmetic of some integers.
+//! The cost is two counters per shard and some integer arithmetic.
 
 use std::time::Duration;
 
@@ -15,26 +15,26 @@ use tailwater_shards::{
 };
 use tailwater_storage::{Pressure, Storage};
 
-/// How often it is looked whether the log is nearly full.
+/// The interval between checks of whether the WAL is nearly full.
 const LOOK: Duration = Duration::from_millis(50);
 
-/// Looks from one decision to the next: a second.
+/// Checks per adjustment of the share, which makes one adjustment per second.
 const LOOKS_A_DECISION: u32 = 20;
 
-/// Of so many acknowledgements one may be late: p99.9.
+/// One in this many acknowledgements may be late: p99.9.
 const ONE_IN: u64 = 1000;
 
-/// What the share is raised by.
+/// The additive increase of the share.
 const STEP: u32 = FULL_SHARE / 20;
 
-/// Below this it is not halved any more.
+/// The lower limit of the share.
 const SHARE_MIN: u32 = FULL_SHARE / 32;
 
-/// Finds the background's share.
+/// The feedback loop that sets the background's share of I/O.
 #[derive(Debug)]
 struct Controller {
     share: u32,
-    /// How many more may be late, in thousandths of one: each that was not brings one.
+    /// The remaining budget of late acknowledgements, in thousandths. Each acknowledgement adds one thousandth.
     allowance: u64,
 }
 
@@ -46,10 +46,10 @@ impl Controller {
         }
     }
 
-    /// The share for the next second, after one with these.
+    /// Returns the share for the next second, given the last second's acknowledgements.
     fn decide(&mut self, of_second: Acknowledged) -> u32 {
-        // What was not used is kept, but no more than one or a second's worth: a quiet hour does not
-        // pay for a bad minute.
+        // Unused allowance carries over, capped at one late acknowledgement or one second's worth, so that a quiet hour
+        // cannot hide a bad minute.
         let most = of_second.all.max(ONE_IN);
         let allowance = self.allowance.saturating_add(of_second.all).min(most);
         let used = of_second.late.saturating_mul(ONE_IN);
@@ -67,7 +67,7 @@ impl Controller {
     }
 }
 
-/// Steers the current shard from now on, until its storage stops.
+/// Runs the feedback loop on the current shard until its storage shuts down.
 pub(crate) fn start(target: Duration, storage: Storage) {
     figures().acknowledgements.set_target(target);
     spawn("latency target", steer(move || storage.pressure())).detach();
@@ -97,7 +97,7 @@ async fn steer(pressure: impl Fn() -> Pressure) {
             before = now;
         }
     }
-    // What is left to be written at the stop is waited for.
+    // Shutdown waits for the remaining writes, so lift the throttle.
     set_background_share(FULL_SHARE, true);
 }
 
@@ -133,18 +133,18 @@ mod tests {
         for _ in 0..20 {
             controller.decide(of(0, 0));
         }
-        assert_eq!(controller.share, FULL_SHARE, "nobody waits");
+        assert_eq!(controller.share, FULL_SHARE, "no acknowledgements, so no throttling");
     }
 
     #[test]
     fn few_acknowledgements_are_held_against_the_same_part_of_them() {
         let mut controller = Controller::new();
-        // One of a thousand was late, over ten seconds.
+        // One in a thousand is late, over ten seconds.
         assert_eq!(controller.decide(of(100, 1)), FULL_SHARE);
         for _ in 0..8 {
             assert_eq!(controller.decide(of(100, 0)), FULL_SHARE);
         }
-        // A second one before the next thousand is too many.
+        // A second late one within the same thousand exceeds the target.
         assert_eq!(controller.decide(of(50, 1)), FULL_SHARE / 2);
     }
 
@@ -157,8 +157,8 @@ mod tests {
         assert_eq!(controller.decide(of(10_000, 11)), FULL_SHARE / 2);
     }
 
-    /// Blocks that a reader of old data got in twenty seconds, and what share the background has then,
-    /// beside a producer whose acknowledgements are as late as its writes.
+    /// Runs a backfill reader beside a producer for twenty seconds. Returns the blocks read and the final background
+    /// share. The producer's acknowledgement latency is its write latency.
     fn backfilled(target: Duration, pressure: Pressure, class: IoClass) -> (u64, u32) {
         const CREATE: OpenOptions = OpenOptions::CREATE;
         let (read, share) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(0)));
@@ -216,6 +216,6 @@ mod tests {
         let free = backfilled(never, Pressure::Low, IoClass::Maintenance).0;
         assert!(lifted * 10 > free * 9, "{lifted} and {free}");
         let cold = |pressure| backfilled(always, pressure, IoClass::ColdRead).0;
-        assert!(cold(Pressure::High) < free / 4, "old data frees nothing");
+        assert!(cold(Pressure::High) < free / 4, "cold reads stay throttled when the WAL is nearly full");
     }
 }

@@ -1,13 +1,12 @@
-//! The server: listeners, connections, one handler a file, and the routing between them.
+//! The network server: listeners, connections, request routing and one handler per Kafka API.
 //!
-//! Owns the boot sequence, sockets, the order of requests on a connection, and the translation
-//! between Kafka's messages (`wire`) and the broker's plain data. It must not know how a record
-//! is stored or when it counts as durable: `broker` and `storage` answer that.
+//! Owns the startup sequence, sockets, request ordering on a connection, and the translation between Kafka's messages
+//! (`wire`) and the broker's types. How records are stored and when they are durable is up to `broker` and `storage`.
 //!
-//! Invariants: replies leave a connection in the order of its requests; every buffer is charged
-//! to a budget before it is filled, but for a few small ones a connection; nothing that comes from a socket is asserted.
+//! Invariants: responses are sent in request order; every buffer is charged to a memory budget before it is filled,
+//! except for a few small ones per connection; input from a socket is validated, never asserted.
 //!
-//! A program starts it with a [`ServerConfig`]:
+//! Start a server with a [`ServerConfig`]:
 //! ```no_run
 //! # use tailwater_server::{Server, ServerConfig};
 //! fn serve(config: ServerConfig) -> Result<(), Box<dyn std::error::Error>> {

@@ -1,80 +1,74 @@
-//! Every bound of this crate that nobody configures, with its unit, and what happens at it.
+//! The fixed limits of this crate, each with its unit and the behaviour at the limit.
 
 use std::time::Duration;
 
-/// Bytes one read from a socket takes at most while it looks for frames. One buffer of this
-/// size serves a whole shard; what a read brings beyond the current frame is charged to the shard's
-/// request memory. While less than half of what large frames have of that is free, a read takes
-/// [`READ_STEP_UNCHARGED_BYTES`] and the rest stays in the socket. A connection that waits for memory
-/// gives the charge back, and keeps the bytes.
+/// The maximum bytes per socket read between frames. One buffer of this size serves the whole shard; bytes past the
+/// current frame are charged to the shard's request memory. While less than half of the pool for large frames is free,
+/// reads shrink to [`READ_STEP_UNCHARGED_BYTES`] and the rest stays in the socket. A connection that waits for memory
+/// releases the charge but keeps the bytes.
 pub(crate) const READ_STEP_BYTES: usize = 16 * 1024;
 
-/// Bytes that a connection may read ahead without a charge: with what replies may have
-/// ([`REPLY_UNCHARGED_BYTES`]) and a frame that is not all there ([`SMALL_FRAME_BYTES_MAX`]) all that a
-/// connection holds which no budget counts, but for 2 KiB each way in the engine.
+/// Bytes that a connection may read ahead without a charge. A connection's only other unaccounted memory is a small
+/// response ([`REPLY_UNCHARGED_BYTES`]), an incomplete frame ([`SMALL_FRAME_BYTES_MAX`]) and 2 KiB per direction in the
+/// I/O engine.
 pub(crate) const READ_STEP_UNCHARGED_BYTES: usize = 4 * 1024;
 
-/// The first step of a frame's buffer. A frame that announces more gets the rest in steps of
-/// [`FRAME_GROWTH_FACTOR`], each only when the step before has been filled by the client.
+/// The initial size of a frame's buffer. For larger frames it grows by [`FRAME_GROWTH_FACTOR`] each time the client has
+/// filled it.
 pub(crate) const FRAME_FIRST_STEP_BYTES: usize = 4 * 1024;
 
-/// How much larger each step of a frame's buffer makes it: a frame never holds more than this
-/// many times what its client has sent (and the first step).
+/// The growth factor of a frame's buffer. Beyond its initial size, the buffer never exceeds this multiple of the bytes
+/// received.
 pub(crate) const FRAME_GROWTH_FACTOR: usize = 4;
 
-/// The largest frame that is charged to the request memory only once it is there. Half of such a
-/// frame is memory of a connection that no budget counts; a larger frame is charged whole before
-/// it grows beyond this. Without room it waits, unread, for as long as it takes.
+/// The largest frame that is charged to request memory only once it is complete; until then it is unaccounted. A larger
+/// frame is charged in full before its buffer grows past this size. If memory is short, the frame waits unread, without
+/// a timeout.
 pub(crate) const SMALL_FRAME_BYTES_MAX: usize = 16 * 1024;
 
-/// The share of the request memory, as a divisor, that is kept for small frames.
+/// The fraction of request memory reserved for small frames, as a divisor.
 pub(crate) const SMALL_FRAMES_DIVISOR: u64 = 16;
 
-/// The share of the request memory, as a divisor, that fetches hold while they wait for records. A fetch
-/// that finds no room there does not wait: it is answered with what there is.
+/// The fraction of request memory for fetches that wait for records, as a divisor. When it is full, a fetch returns
+/// immediately with the available data.
 pub(crate) const PARKED_DIVISOR: u64 = 16;
 
-/// How long a frame that has begun may stand still, which is to bring less than
-/// [`SLOW_PROGRESS_BYTES`] and not its end. Then its connection is closed.
+/// The time after which a connection is closed if its incomplete frame has received less than [`SLOW_PROGRESS_BYTES`].
 pub(crate) const FRAME_STILL_MAX: Duration = Duration::from_secs(30);
 
-/// How long a connection may take to shake hands, and then to log in. After that it is closed.
+/// The timeout for the TLS handshake, and again for SASL authentication. On expiry the connection is closed.
 pub(crate) const LOGIN_MAX: Duration = Duration::from_secs(30);
 
-/// How often frames that stand still are looked for.
+/// The interval between checks for stalled frames.
 pub(crate) const FRAME_LOOK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The longest that a fetch waits for records, whatever its client says; then it is answered without.
-/// A fetch that waits is not idle, and of a client whose machine is gone nothing is ever heard.
+/// The cap on a fetch's `max_wait_ms`. A waiting fetch is exempt from the idle timeout, so without a cap it could
+/// outlive a client whose host has vanished.
 pub(crate) const FETCH_WAIT_MAX: Duration = Duration::from_mins(1);
 
-/// How often it is asked whether a client has gone that has sent more behind a fetch that waits.
+/// The interval between checks for a disconnect when further requests are queued behind a waiting fetch.
 pub(crate) const GONE_LOOK: Duration = Duration::from_secs(1);
 
-/// Requests of one connection that may be in flight. At the bound the next frame stays unread
-/// in the socket.
+/// The maximum requests in flight per connection. At the limit the next frame stays unread in the socket.
 pub(crate) const IN_FLIGHT_COUNT_MAX: usize = 64;
 
-/// Bytes of one connection's requests that may be in flight. A single larger request is let in
-/// when nothing else is in flight.
+/// The maximum bytes of requests in flight per connection. A larger request is admitted when nothing else is in flight.
 pub(crate) const IN_FLIGHT_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-/// Rounds through a connection's steps before the shard looks at its sockets and files, and others have
-/// their turns, however much more its client has sent: about as many requests. What they cost is not ours
-/// alone to say (sending to a peer that reads nothing can take the kernel a quarter of a millisecond each
-/// time), so that is looked at, too: `tailwater_shards::poll_max`.
+/// The maximum iterations of a connection's state machine (roughly, requests) per poll, before it yields to I/O polling
+/// and other tasks. Elapsed time is limited too, by `tailwater_shards::poll_max`, because the kernel can take 250 µs
+/// per send to a peer that does not read.
 pub(crate) const ROUNDS_PER_POLL_MAX: u32 = 16;
 
-/// Bytes a write hands over before its progress is looked at again.
+/// The bytes that must be written within each [`SEND_STEP_MAX`].
 pub(crate) const SEND_STEP_BYTES: usize = 1024 * 1024;
 
-/// How long one step of [`SEND_STEP_BYTES`] may take. A slower reader's connection is closed:
-/// what waits to be sent to it holds the memory of others.
+/// The timeout for writing [`SEND_STEP_BYTES`]. A slower reader's connection is closed, because its unsent responses
+/// hold shared memory.
 pub(crate) const SEND_STEP_MAX: Duration = Duration::from_secs(30);
 
-/// Bytes that a reply which is no fetch may have without a charge. A larger one is charged to the
-/// shard's reply memory until it has left; until then it waits in a line in which one reply is made
-/// at a time.
+/// The largest non-Fetch response that is not charged, in bytes. Larger ones are built one at a time, and charged to
+/// the shard's response memory until they are sent.
 pub(crate) const REPLY_UNCHARGED_BYTES: usize = 4 * 1024;
 
 /// The working memory that one request may need, in bytes: the size of the shard's pool, clamped to this range.
@@ -100,83 +94,84 @@ pub(crate) const RESPONSE_BYTES_LIMIT_MIN: usize = 8 << 20;
 /// The shortest interval between two warnings of a shard about requests or responses that exceed these limits.
 pub(crate) const LIMIT_WARNING_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A reader lags when its peer has not taken this much of what was sent to it.
+/// A client counts as lagging when more than this many sent bytes have not been received by it.
 pub(crate) const LAG_BYTES: usize = 64 * 1024;
 
-/// While others wait for reply or request memory, a connection that holds some, and whose peer
-/// takes, or sends of a frame, less than [`SLOW_PROGRESS_BYTES`] for this long, is closed. Shorter when more than
-/// [`SLOW_WAITERS_PATIENTLY`] wait, but never below [`SLOW_PATIENCE_MIN`].
+/// The stall timeout under memory pressure. While others wait for request or response memory, a connection that holds
+/// some is closed if it transfers less than [`SLOW_PROGRESS_BYTES`] for this long. The timeout shrinks when there are
+/// more than [`SLOW_WAITERS_PATIENTLY`] waiters, down to [`SLOW_PATIENCE_MIN`].
 pub(crate) const SLOW_PATIENCE_MAX: Duration = Duration::from_secs(1);
 
-/// See [`SLOW_PATIENCE_MAX`].
+/// The shortest stall timeout under memory pressure.
 pub(crate) const SLOW_PATIENCE_MIN: Duration = Duration::from_millis(100);
 
-/// See [`SLOW_PATIENCE_MAX`].
+/// The number of memory waiters above which the stall timeout shrinks in proportion.
 pub(crate) const SLOW_WAITERS_PATIENTLY: u32 = 8;
 
-/// See [`SLOW_PATIENCE_MAX`].
+/// The bytes that a peer must transfer to reset its stall timer.
 pub(crate) const SLOW_PROGRESS_BYTES: usize = 64 * 1024;
 
-/// What has to pass when a connection looks at its socket, so that the time for which others went before it
-/// does not count as the peer's. Less than what a peer that is not slow has sent, or taken, meanwhile.
+/// The bytes that one poll must transfer for the preceding scheduling delay not to count as the peer's stall. A healthy
+/// peer transfers more than this during such a delay.
 pub(crate) const LINE_PROGRESS_BYTES: usize = 4 * 1024;
 
-/// A peer is judged by a look at its socket that is no older: as long as its connection, which is woken for it
-/// each [`SLOW_LOOK_INTERVAL`], may stand in line. One that does not come to it is judged another time.
+/// The maximum age of a socket poll on which a stall decision is based. This is the scheduling delay allowed to a
+/// connection, which is woken every [`SLOW_LOOK_INTERVAL`] for the check. A connection that has not run by then is
+/// checked later.
 pub(crate) const SEEN_MAX: Duration = Duration::from_millis(100);
 
-/// How often peers that stand still are looked for while others wait.
+/// The interval between checks for stalled peers while others wait for memory.
 pub(crate) const SLOW_LOOK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How often a shard looks for idle connections at most.
+/// The longest interval between a shard's sweeps for idle connections.
 pub(crate) const IDLE_SWEEP_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
-/// How often a shard looks for idle connections at least apart.
+/// The shortest interval between a shard's sweeps for idle connections.
 pub(crate) const IDLE_SWEEP_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// How long connections are accepted between two looks of the shard at its sockets and files; what
-/// takes longer is one at a time. To take one costs some 10 us, and those that are served wait.
+/// The time slice of the accept loop; it always accepts at least one connection before it yields. Each accept takes
+/// about 10 µs, during which established connections wait.
 pub(crate) const ACCEPTING_MAX: Duration = Duration::from_micros(25);
 
-/// The first pause after an accept that failed (no descriptors left, say); it doubles up to
+/// The initial backoff after a failed accept, such as when file descriptors run out. It doubles up to
 /// [`ACCEPT_BACKOFF_MAX`].
 pub(crate) const ACCEPT_BACKOFF_MIN: Duration = Duration::from_millis(5);
 
-/// The longest pause after an accept that failed.
+/// The maximum backoff after a failed accept.
 pub(crate) const ACCEPT_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// How long connections may take to answer what is in flight once the server stops.
+/// The time that connections get to finish in-flight requests at shutdown.
 pub(crate) const DRAIN_MAX: Duration = Duration::from_millis(300);
 
-/// How long a shard that has drained waits for the others, which drain at the same time.
+/// The maximum time that a drained shard waits for the other shards, which drain concurrently.
 pub(crate) const DRAIN_GATE_MAX: Duration = Duration::from_millis(100);
 
-/// How long the storage may take to write its tails and checkpoint once the connections are
-/// gone. Past it the shard ends as it is: the next start recovers from the log.
+/// The time that storage gets to flush and checkpoint after the connections have closed. On timeout the shard exits
+/// anyway, and the next startup recovers from the WAL.
 pub(crate) const STORAGE_SHUTDOWN_MAX: Duration = Duration::from_millis(450);
 
-/// Messages between two shards of this crate's own mesh that may wait.
+/// The capacity of this crate's message queue between two shards.
 pub(crate) const MESH_CAPACITY: usize = 64;
 
-/// How long a start waits for its address to be free, looking every [`LISTEN_RETRY_INTERVAL`].
+/// The time for which startup retries binding an address that is in use, every [`LISTEN_RETRY_INTERVAL`].
 pub(crate) const LISTEN_RETRY_MAX: Duration = Duration::from_secs(2);
 
-/// See [`LISTEN_RETRY_MAX`].
+/// The interval between attempts to bind an address that is in use.
 pub(crate) const LISTEN_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How often it is looked whether certificates, the keys of identity providers or tokens have to be renewed.
+/// The interval between checks for changed certificates, stale JWKS keys and expired delegation tokens.
 pub(crate) const UPKEEP_INTERVAL: Duration = Duration::from_secs(3);
 
-/// How long after a failure, or a key that nobody knew, the keys of an identity provider are read again.
+/// The delay before reloading the JWKS after a failed load or a token with an unknown key.
 pub(crate) const PROVIDER_RETRY: Duration = Duration::from_secs(10);
 
-/// What an answer holds its client up at most for the time that its requests took, as in Kafka.
+/// The maximum throttle time per response for the request-time quota, as in Kafka.
 pub(crate) const REQUEST_QUOTA_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// How often the audit log is written.
+/// The interval between writes of the audit log.
 pub(crate) const AUDIT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often the audit log summarizes allowed reads and writes.
+/// The interval at which the audit log summarizes allowed reads and writes.
 pub(crate) const AUDIT_ACCESS_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Distinct successful events of one category that a shard holds between two writes. The excess is counted.
@@ -191,17 +186,19 @@ pub(crate) const AUDIT_FAILURES_PER_CLIENT_MAX: usize = 500;
 /// Unwritten changes of a shard at which further administrative requests wait for the audit log.
 pub(crate) const AUDIT_CHANGES_MAX: usize = 1_000;
 
-/// How long the response to an administrative request waits for its changes to be written to the audit log.
+/// The maximum time that the response to an administrative request waits for its changes to be written to the audit
+/// log.
 pub(crate) const AUDIT_WRITE_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// How often operators are told that somebody did not come in.
+/// The shortest interval between a shard's warnings about failed authentications.
 pub(crate) const MISTAKES_TOLD_EVERY: Duration = Duration::from_secs(1);
 
-/// What the first message of a password's login may have, in bytes: names and nonces are short.
+/// The maximum size of a SCRAM or PLAIN message, in bytes. Names and nonces are short.
 pub(crate) const LOGIN_MESSAGE_BYTES_MAX: usize = 4096;
 
-/// Logins of a shard whose passwords or tokens are proven at once. The others wait, as long as their clients do.
+/// The maximum concurrent password or token verifications per shard. Others wait for as long as their clients stay
+/// connected.
 pub(crate) const LOGINS_MAX: u64 = 16;
 
-/// How long a stop waits for the last entries of the audit log; then it says that they are lost.
+/// The maximum time that shutdown waits for the last audit log entries before it logs an error.
 pub(crate) const AUDIT_STOP_MAX: Duration = Duration::from_secs(2);

@@ -1,5 +1,5 @@
-//! How `--memory` is divided: the one place that says so. What it does not count, and what happens at each
-//! bound, is in docs/decisions/flags.md.
+//! The single definition of how `--memory` is divided. docs/decisions/flags.md lists what is not counted, and the
+//! behaviour at each limit.
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ use crate::config::ServerConfig;
 
 const MIB: u64 = 1 << 20;
 
-/// What each shard may take, in bytes. Displayed, it is the sum of all shards.
+/// The memory budgets of each shard, in bytes. `Display` shows the totals over all shards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemoryPlan {
     shards: u64,
@@ -15,16 +15,16 @@ pub struct MemoryPlan {
     pub(crate) caches_bytes: u64,
     /// The part of `caches_bytes` that groups and transactions may borrow.
     pub(crate) coordinators_bytes: u64,
-    /// Frames, until they are answered. One ordinary request always fits.
+    /// Request frames, until their responses are ready. One ordinary request always fits.
     pub(crate) requests_bytes: u64,
     /// Large requests in decoded form, and the lists that their handlers work on.
     pub(crate) working_bytes: u64,
     /// State that one response may copy while it is built. A shard builds at most two such responses at a time, and
     /// the one for a client that lags gets half of this.
     pub(crate) response_build_bytes: u64,
-    /// Fetch sessions, and large replies until they have left. Two ordinary fetches always fit.
+    /// Fetch sessions, and large responses until they are sent. Two ordinary fetches always fit.
     pub(crate) replies_bytes: u64,
-    /// What a shadow asks its source for at a time.
+    /// Data that the shadow fetches from its source cluster at a time.
     pub(crate) shadow_bytes: u64,
 }
 
@@ -59,7 +59,7 @@ impl fmt::Display for MemoryPlan {
         let sum = caches + requests + replies + shadow;
         write!(
             f,
-            "{sum} MiB = {caches} caches and groups + {requests} requests + {replies} replies"
+            "{sum} MiB = {caches} caches and groups + {requests} requests + {replies} responses"
         )?;
         match shadow {
             0 => Ok(()),
@@ -76,10 +76,10 @@ mod tests {
     #[test]
     fn the_sum_is_what_was_given_or_says_that_the_shards_need_more() {
         let mut config = config(64 * MIB, None);
-        let told = "64 MiB = 24 caches and groups + 18 requests + 22 replies";
+        let told = "64 MiB = 24 caches and groups + 18 requests + 22 responses";
         assert_eq!(MemoryPlan::of(&config).to_string(), told);
         config.cpus = (0..8).collect();
-        let told = "96 MiB = 24 caches and groups + 34 requests + 38 replies";
+        let told = "96 MiB = 24 caches and groups + 34 requests + 38 responses";
         assert_eq!(MemoryPlan::of(&config).to_string(), told);
     }
 }

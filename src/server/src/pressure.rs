@@ -1,13 +1,13 @@
-//! Peers that have the broker wait, and what is done while others wait for the memory that they cost.
+//! Closes stalled connections when other connections are waiting for request or response memory.
 //!
-//! Owns when such connections are closed. As long as nobody waits for memory nothing is done: what is held is
-//! within its budget. Once somebody does, connections copy what they still hold of replies, which frees the
-//! commits and chunks around it; and those whose peers have got on by less than [`SLOW_PROGRESS_BYTES`]
-//! within the patience of the moment are closed, those that have stood still longest first, until as much is
-//! free as is waited for. A frame that has begun must get on in any case ([`FRAME_STILL_MAX`]).
+//! Nothing is done while there are no waiters, because usage is within budget. Once there are, connections copy their
+//! unsent response bytes, which frees the WAL batches and cache chunks that those reference. Then connections that
+//! transferred less than [`SLOW_PROGRESS_BYTES`] within the current stall timeout are closed, longest stall first,
+//! until enough memory is free. An incomplete frame must make progress even without memory pressure
+//! ([`FRAME_STILL_MAX`]).
 //!
-//! Who holds memory because the broker itself is slow, or serves others first, is never closed for
-//! it: a connection looks once more before it is judged.
+//! A connection is never closed because the broker itself is slow or busy with others: it polls its socket once more
+//! before it is evaluated.
 //!
 //! [`SLOW_PROGRESS_BYTES`]: crate::limits::SLOW_PROGRESS_BYTES
 
@@ -27,18 +27,18 @@ use crate::limits::{
 use crate::registry::Registry;
 use crate::request_memory::{Pool, RequestMemory};
 
-/// A shard's connections, and what they have of its memory.
+/// Evicts a shard's stalled connections under memory pressure.
 pub(crate) struct Pressure {
     pub(crate) registry: Rc<Registry>,
     pub(crate) requests: RequestMemory,
     pub(crate) replies: ReplyMemory,
 }
 
-/// What may be waited for.
+/// A memory pool that can have waiters.
 #[derive(Debug, Clone, Copy)]
 enum Memory {
     Frames(Pool),
-    /// Of readers that lag, or of the others.
+    /// Response memory, of either lagging or prompt readers.
     Replies {
         lags: bool,
     },
@@ -53,7 +53,7 @@ impl Memory {
         Self::Replies { lags: true },
     ];
 
-    /// What a connection has of it, and how long its peer has stood still with it by then.
+    /// Returns the bytes that a connection holds in this pool, and how long its peer has been stalled at `at`.
     fn held(self, holding: &Holding, at: Instant) -> (u64, Duration) {
         match self {
             Self::Frames(pool) => (holding.held(pool), holding.stands_still(at)),
@@ -74,7 +74,7 @@ impl Memory {
 }
 
 impl Pressure {
-    /// Watches for those who wait, for ever.
+    /// Reclaims memory whenever there are waiters. Never returns.
     pub(crate) async fn watch(self) {
         loop {
             let requests = pin!(self.requests.is_waited_for());
@@ -86,7 +86,7 @@ impl Pressure {
         }
     }
 
-    /// Frees what can be freed; whether anybody waited.
+    /// Reclaims memory from stalled connections. Returns whether there were waiters.
     async fn relieve(&self) -> bool {
         let mut any = false;
         for memory in Memory::ALL {
@@ -99,14 +99,14 @@ impl Pressure {
                 self.have_copied(lags);
             }
             look_again(&self.registry, patience(waiters)).await;
-            // That may have freed enough.
+            // Copying may have freed enough, so count the waiters again.
             let (waiters, wanted) = self.waiters(memory);
             self.press(memory, patience(waiters), wanted);
         }
         any
     }
 
-    /// How many wait, and for how many bytes.
+    /// Returns the number of waiters and the total bytes that they need.
     fn waiters(&self, memory: Memory) -> (usize, u64) {
         match memory {
             Memory::Frames(pool) => self.requests.waiters(pool),
@@ -114,7 +114,7 @@ impl Pressure {
         }
     }
 
-    /// Has connections copy what their sockets do not take.
+    /// Asks connections to copy their unsent response bytes.
     fn have_copied(&self, lags: bool) {
         self.registry.each(|control| {
             let holding = &control.holding;
@@ -125,7 +125,7 @@ impl Pressure {
         });
     }
 
-    /// So many bytes are waited for.
+    /// Closes stalled connections, longest stall first, until `wanted` bytes are freed.
     fn press(&self, memory: Memory, patience: Duration, wanted: u64) {
         let at = now();
         let mut still: Vec<(Duration, u64, Rc<Control>)> = Vec::new();
@@ -147,19 +147,19 @@ impl Pressure {
     }
 }
 
-/// How long a peer may stand still while so many wait.
+/// Returns the stall timeout for the given number of waiters.
 fn patience(waiters: usize) -> Duration {
     let share = SLOW_PATIENCE_MAX * SLOW_WAITERS_PATIENTLY
         / u32::try_from(waiters.max(1)).unwrap_or(u32::MAX);
     share.clamp(SLOW_PATIENCE_MIN, SLOW_PATIENCE_MAX)
 }
 
-/// Closes connections whose frames have stood still for too long, for ever.
+/// Closes connections with a stalled frame or an expired authentication deadline. Never returns.
 pub(crate) async fn close_unfinished(registry: Rc<Registry>) {
     loop {
         sleep(FRAME_LOOK_INTERVAL).await;
         look_again(&registry, FRAME_STILL_MAX).await;
-        // However many were woken, most have come to it then.
+        // Give the woken connections time to poll their sockets.
         sleep(SLOW_LOOK_INTERVAL).await;
         let at = now();
         registry.each(|control| {
@@ -178,7 +178,7 @@ pub(crate) async fn close_unfinished(registry: Rc<Registry>) {
     }
 }
 
-/// Has those connections look at their sockets whose peers may have stood still for that long.
+/// Wakes the connections that may have been stalled for `least`, so that they poll their sockets.
 async fn look_again(registry: &Registry, least: Duration) {
     let at = now();
     registry.each(|control| {
@@ -196,7 +196,7 @@ fn close(control: &Control, counter: Counter, stands_still: Duration) {
     count(counter);
     tracing::debug!(
         reason = counter.name(),
-        "a connection is closed: its peer has stood still for {stands_still:?}"
+        duration = ?stands_still, "closing stalled connection"
     );
     control.tell(Order::Close);
 }
@@ -231,7 +231,7 @@ mod tests {
         assert_eq!(patience(1_000_000), SLOW_PATIENCE_MIN);
     }
 
-    /// Stands for a connection that looks at its socket whenever it is woken, and has to wait on.
+    /// Simulates a connection that polls its socket whenever it is woken, and stays blocked.
     fn looks(control: &Rc<Control>) {
         let (control, ever) = (Rc::clone(control), Instant::from_nanos(0));
         let look = std::future::poll_fn(move |cx| {
@@ -263,7 +263,7 @@ mod tests {
             stuck.holding.reading.begin();
             unread.holding.writing.begin();
             gets_on.holding.reading.begin();
-            // As long as nobody waits, nobody is bothered; and nobody is for what we owe.
+            // Nothing is closed without waiters, and never for a delay that the broker causes.
             sleep(SLOW_PATIENCE_MAX * 3).await;
             let orders = || [stuck, unread, gets_on, served].map(|control| control.order());
             assert_eq!(orders(), [Order::Serve; 4]);
@@ -275,7 +275,7 @@ mod tests {
             sleep(SLOW_LOOK_INTERVAL * 2).await;
             let closed = Order::Close;
             assert_eq!(orders(), [closed, closed, Order::Serve, Order::Serve]);
-            // What the ends of their connections do.
+            // Release the memory as closing the connections would.
             held.drain(..2);
             waits.await.unwrap();
         });
@@ -297,12 +297,12 @@ mod tests {
                 control.holding.replies.set([2 * MIB as u64, 0]);
                 held.push(replies.reserve(2 * MIB as u64, false).await);
             }
-            // It has nothing that is waited for.
+            // This connection holds none of the contended memory.
             looks(sends);
             sends.holding.reading.begin();
             sleep(SLOW_PATIENCE_MAX * 3).await;
             let copies = || [stuck, reads, sends].map(|control| control.holding.copies.get());
-            assert_eq!(copies(), [false; 3], "nobody waits");
+            assert_eq!(copies(), [false; 3], "there are no waiters");
             reads.holding.writing.passed(SLOW_PROGRESS_BYTES);
             let waits = spawn("waits", {
                 let replies = replies.clone();
@@ -312,7 +312,7 @@ mod tests {
             assert_eq!(copies(), [true, true, false]);
             let orders = [stuck, reads, sends].map(|control| control.order());
             assert_eq!(orders, [Order::Close, Order::Serve, Order::Serve]);
-            // What the end of its connection does.
+            // Release the memory as closing the connection would.
             drop(held.remove(0));
             waits.await.unwrap();
         });
@@ -327,10 +327,10 @@ mod tests {
             let control = registered.control();
             let reading = &control.holding.reading;
             reading.begin();
-            // The shard does not come to it: nobody knows what has been sent.
+            // The connection is not polled, so its progress is unknown.
             sleep(FRAME_STILL_MAX * 2).await;
             assert_eq!(control.order(), Order::Serve);
-            // For most of that time it had been ready, and this much has come.
+            // Most of that time was scheduling delay, and enough bytes have arrived.
             control
                 .holding
                 .reading
@@ -339,7 +339,7 @@ mod tests {
             reading.begin();
             let ever = Instant::from_nanos(0);
             assert_eq!(reading.stands_still(ever), Some(FRAME_LOOK_INTERVAL));
-            // The same with next to nothing, and then it looks whenever it is to.
+            // Repeat with a single byte, and with the connection polling whenever it is woken.
             sleep(FRAME_STILL_MAX).await;
             control.holding.reading.look(FRAME_STILL_MAX);
             reading.passed(1);
@@ -360,7 +360,7 @@ mod tests {
             stuck.holding.reading.begin();
             gets_on.holding.reading.begin();
             sleep(FRAME_STILL_MAX - FRAME_LOOK_INTERVAL).await;
-            // A byte now and then is no progress.
+            // A trickle of single bytes is not progress.
             stuck.holding.reading.passed(1);
             gets_on.holding.reading.passed(SLOW_PROGRESS_BYTES);
             assert_eq!(stuck.order(), Order::Serve);

@@ -1,9 +1,8 @@
-//! What runs on each shard, from its first moment to its last.
+//! The main task of each shard, including the startup and shutdown sequences.
 //!
-//! Owns the order of a start and of an end. A start: shard 0 recovers, hands every shard its seed,
-//! and listens only when all have their storage and broker. An end: nothing more is accepted, each
-//! connection answers what it has in flight, and when that is so on all shards each writes its
-//! storage's tails and ends. All waits of the end are bounded: see `limits`.
+//! Startup: shard 0 runs recovery, sends each shard its recovered state, and accepts connections only once every shard
+//! has started its storage and broker. Shutdown: accepting stops, each connection finishes its in-flight requests, and
+//! once all shards have drained, each flushes its storage and exits. Every shutdown wait has a timeout; see `limits`.
 
 use std::cell::RefCell;
 use std::net::{IpAddr, SocketAddr};
@@ -34,68 +33,68 @@ use crate::security::{AuditSink, Entrance, upkeep};
 use crate::server::StartInfo;
 use crate::shard::{Door, Shard};
 
-/// Which of the configured listeners.
+/// An index into the configured listeners.
 pub(crate) type ListenerIndex = usize;
 
-/// What the shards' servers send each other, shard 0 most of it.
+/// A message between the shards' servers. Most are sent by shard 0.
 pub(crate) enum Message {
-    /// What to start with; the first message, and the only one of its kind.
+    /// The shard's recovered state. Sent once, before any connection.
     Boot(Box<Seed>),
     /// A connection to serve.
     Accepted(Accepted, Seat, ListenerIndex),
-    /// To listen on the shard's own ports, of each listener; before the boot.
+    /// Bind the shard's own ports, one per listener. Sent before `Boot`.
     Listen(Vec<SocketAddr>),
-    /// Of shard 0 only: whether a connection from there may come in on the sender's own port.
+    /// Asks shard 0 to admit a connection from this address to the sender's own port.
     Admit(IpAddr),
 }
 
-/// What they answer.
+/// The response to a message between the shards' servers.
 pub(crate) enum Answer {
-    /// Storage and broker stand, with a staging ring or without; or why not.
+    /// Whether the started shard has a staging buffer, or the startup error.
     Booted(Result<bool, String>),
     /// The connection is being served, or was dropped.
     Taken,
-    /// Where the shard listens, or the address that it cannot listen on.
+    /// The bound addresses, or the address that could not be bound.
     Listening(Result<Vec<SocketAddr>, (SocketAddr, std::io::Error)>),
-    /// A seat, or why there is none.
+    /// A connection permit, or the reason for rejection.
     Admitted(Result<Seat, Turned>),
 }
 
-/// What the shards of one server share from before they run.
+/// State shared by all shards of one server, created before they start.
 pub struct Program {
     pub(crate) config: ServerConfig,
     pub(crate) settings: Arc<BrokerSettings>,
     pub(crate) shards: u16,
     shutdown: Shutdown,
-    /// Triggered when all shards stand: their own ports may accept.
+    /// Triggered when all shards have started, so that their own ports may accept.
     pub(crate) opened: Shutdown,
     pub(crate) censuses: Censuses,
     drained: Gate,
     quiet: Gate,
     mesh: HandOut<MeshEnds<Message, Answer>>,
     broker_mesh: HandOut<BrokerMeshEnds>,
-    /// Where the shards listen, in order, each of them for each listener; set before they boot.
+    /// The bound addresses, by shard and then by listener. Set before the shards start their brokers.
     pub(crate) shard_addrs: OnceLock<Vec<Vec<SocketAddr>>>,
-    /// What clients of each listener are told; set before the first connection is accepted.
+    /// Each listener's advertised identity. Set before the first connection is accepted.
     identities: OnceLock<Vec<Identity>>,
-    /// What is asked of clients at each listener.
+    /// Each listener's security settings.
     pub(crate) entrances: Vec<Arc<Entrance>>,
-    /// What has been used of quotas.
+    /// The token buckets of client quotas.
     pub(crate) buckets: Arc<Buckets>,
-    /// Where the audit log is written, if there is one.
+    /// The audit log's destination, if configured.
     pub(crate) audit: Option<Arc<AuditSink>>,
-    /// What copies topics of another cluster, if anything does.
+    /// The mirroring of another cluster's topics, if configured.
     pub(crate) shadow: Option<Arc<Shadow>>,
     started: HandOut<SyncSender<Result<StartInfo, StartError>>>,
 }
 
 impl Program {
-    /// A program for `config`, and where the start's outcome will arrive. The channel breaks off
-    /// without one if shard 0 fails.
+    /// Creates the context for `config`, and a channel that receives the startup result. The channel disconnects
+    /// without a result if shard 0 fails.
     ///
     /// # Errors
-    /// A configuration that cannot be lived by.
-    #[allow(clippy::type_complexity, reason = "the pair is taken apart at once")]
+    /// The configuration is invalid.
+    #[allow(clippy::type_complexity, reason = "callers destructure the pair")]
     pub fn new(
         config: ServerConfig,
     ) -> Result<(Arc<Self>, Receiver<Result<StartInfo, StartError>>), StartError> {
@@ -144,12 +143,12 @@ impl Program {
         Ok((Arc::new(program), receiver))
     }
 
-    /// Stops the shards when triggered.
+    /// Returns the handle that shuts the shards down when triggered.
     pub fn shutdown(&self) -> Shutdown {
         self.shutdown.clone()
     }
 
-    /// The main future of a shard.
+    /// Runs the main task of shard `me`.
     pub async fn run(self: Arc<Self>, me: ShardId) {
         let mesh = self.mesh.take(me).expect("a shard runs once").attach();
         let ends = self.broker_mesh.take(me).expect("a shard runs once");
@@ -173,7 +172,7 @@ impl Program {
             .map(|shadow| spawn("shadow", Rc::clone(&node).copy(shadow)));
         if me == ShardId(0) {
             let started = self.started.take(me).expect("shard 0 runs once");
-            // Dropped when the server stops, and the listener with it.
+            // Dropped at shutdown, which closes the listeners.
             let lead = node.lead(&mesh, started).boxed_local();
             select(lead, self.shutdown.triggered().boxed_local()).await;
         }
@@ -184,27 +183,27 @@ impl Program {
     }
 }
 
-/// One shard of a running program.
+/// The state of one shard's main task.
 pub(crate) struct Node {
     pub(crate) program: Arc<Program>,
     broker_mesh: BrokerMesh,
     pub(crate) doors: Doors,
-    /// Storage and broker, and the server on top once the address is known.
+    /// The shard's storage, broker and servers. `None` before startup and after shutdown.
     standing: RefCell<Option<Standing>>,
 }
 
 struct Standing {
     booted: Booted,
-    /// One for each listener; none before the first connection.
+    /// One per listener. Empty until the first connection.
     servers: Vec<Servers>,
 }
 
-/// A shard's server as each kind of port has it.
+/// A shard's servers for one listener, by kind of port.
 #[derive(Clone)]
 struct Servers {
-    /// It answers for all shards.
+    /// Serves the bootstrap port, forwarding requests to any shard.
     of_all: Rc<Shard>,
-    /// It answers for this shard alone: that of its own port.
+    /// Serves the shard's own port, without forwarding.
     direct: Rc<Shard>,
 }
 
@@ -230,7 +229,7 @@ impl Node {
         }
     }
 
-    /// Runs this shard's part of the shadow, from when all shards stand until it is dropped.
+    /// Runs this shard's shadow tasks, from when all shards have started until the future is dropped.
     async fn copy(self: Rc<Self>, shadow: Arc<Shadow>) {
         self.program.opened.triggered().await;
         if let Some(broker) = self.broker() {
@@ -238,7 +237,7 @@ impl Node {
         }
     }
 
-    /// Whether the shard has a staging ring.
+    /// Starts the shard's storage and broker. Returns whether the shard has a staging buffer.
     async fn boot(&self, seed: Seed) -> Result<bool, StartError> {
         let booted = boot::start(&self.program, self.broker_mesh.clone(), seed).await?;
         if let Some(target) = self.program.config.latency_target {
@@ -252,8 +251,7 @@ impl Node {
         Ok(is_staged)
     }
 
-    /// Starts everything, then accepts for ever. What went wrong is told to the starter, and
-    /// stops every shard.
+    /// Starts all shards, then accepts forever. A startup error is sent to `started` and shuts every shard down.
     async fn lead(
         self: &Rc<Self>,
         mesh: &Mesh<Message, Answer>,
@@ -262,7 +260,7 @@ impl Node {
         let (listeners, info) = match self.start(mesh).await {
             Ok(standing) => standing,
             Err(error) => {
-                // The starter may have gone; the shards stop all the same.
+                // The receiver may be gone; shut down regardless.
                 let _told = started.send(Err(error));
                 return self.program.shutdown.trigger();
             }
@@ -279,8 +277,8 @@ impl Node {
         mesh: &Mesh<Message, Answer>,
     ) -> Result<(Vec<Listener>, StartInfo), StartError> {
         let program = &self.program;
-        // Before the data directory is touched: an address in use alters nothing. Who connects
-        // now waits in the backlog until the first accept.
+        // Bind before touching the data directory, so that an address in use changes nothing on disk. Clients wait in
+        // the backlog until the first accept.
         let shard_addrs = listen_at_shards(mesh, program.config.shard_addrs()).await?;
         let (mut listeners, mut addrs) = (Vec::new(), Vec::new());
         for own in &program.config.listeners {
@@ -308,7 +306,7 @@ impl Node {
                 );
             }
         }
-        let mine = mine.expect("recovery makes a seed for every shard");
+        let mine = mine.expect("recovery returns state for every shard");
         let mut staged = u16::from(self.boot(mine).await?);
         for other in others {
             match other.await {
@@ -316,19 +314,19 @@ impl Node {
                 Ok(Answer::Booted(Err(sentence))) => return Err(StartError::Storage(sentence)),
                 _ => {
                     return Err(StartError::Engine(
-                        "a shard ended while it started".to_owned(),
+                        "a shard exited during startup".to_owned(),
                     ));
                 }
             }
         }
-        let broker = self.broker().expect("it was just booted");
+        let broker = self.broker().expect("the broker has started");
         if let Some(first) = &program.config.security.first_user {
             upkeep::let_in_first(&broker, first).await?;
         }
         upkeep::renew_certificates(&broker, &program.entrances).await;
         upkeep::renew_keys(&program.entrances).await;
         let upkeep = upkeep::keep_up(broker, program.entrances.clone());
-        tailwater_shards::spawn("upkeep", upkeep).detach();
+        tailwater_shards::spawn("security refresh", upkeep).detach();
         let config = &program.config;
         let identities = config.identities(&addrs, shard_addrs, cluster_id);
         let info = StartInfo::new(config, &addrs, shard_addrs, &identities, staged, told);
@@ -346,26 +344,26 @@ impl Node {
             .map(|standing| standing.booted.broker.clone())
     }
 
-    /// What this shard knows of the cluster, once it does.
+    /// Returns this shard's metadata image, once its broker has started.
     pub(crate) fn image(&self) -> Option<Arc<MetadataImage>> {
         Some(self.broker()?.image())
     }
 
-    /// Serves a connection; before the start and after the end there is nobody to.
+    /// Serves a connection, or drops it if the shard is not running.
     pub(crate) fn serve(&self, accepted: Accepted, seat: Seat, listener: ListenerIndex) {
         if let Some(servers) = self.servers(listener) {
             serve(&servers.of_all, accepted, seat);
         }
     }
 
-    /// Serves a connection that came to the shard's own port.
+    /// Serves a connection that arrived on the shard's own port.
     pub(crate) fn serve_direct(&self, accepted: Accepted, seat: Seat, listener: ListenerIndex) {
         if let Some(servers) = self.servers(listener) {
             serve(&servers.direct, accepted, seat);
         }
     }
 
-    /// The server of this shard for a listener; all of them are made for the first connection.
+    /// Returns this shard's servers for `listener`. Creates those of all listeners on first use.
     fn servers(&self, listener: ListenerIndex) -> Option<Servers> {
         let identities = self.program.identities.get()?;
         let mut standing = self.standing.borrow_mut();
@@ -404,7 +402,7 @@ impl Node {
         let standing = self.standing.borrow_mut().take();
         let servers = standing.as_ref().and_then(|s| s.servers.first().cloned());
         if let Some(servers) = servers {
-            // All have the same.
+            // All of a shard's servers share one registry.
             servers.of_all.registry.drain(DRAIN_MAX).await;
             if let Some(audit) = &servers.of_all.guard.audit {
                 audit.close(&servers.of_all.broker).await;
@@ -423,7 +421,7 @@ impl Node {
             .await
             .is_err()
         {
-            tracing::warn!("the storage was not done in time; the next start replays its log");
+            tracing::warn!("storage shutdown timed out; the WAL will be replayed at the next startup");
         }
     }
 }
@@ -431,6 +429,6 @@ impl Node {
 fn serve(shard: &Rc<Shard>, accepted: Accepted, seat: Seat) {
     match accepted.into_stream() {
         Ok(stream) => shard.serve(stream, seat),
-        Err(error) => tracing::debug!("a connection was gone when it was taken: {error}"),
+        Err(error) => tracing::debug!(%error, "connection closed before it could be served"),
     }
 }

@@ -1,4 +1,4 @@
-//! The connections of one shard: closing idle ones, and all of them at the end.
+//! The open connections of one shard, with idle timeouts and draining at shutdown.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ pub(crate) struct Registry {
     emptied: Notify,
 }
 
-/// A connection's entry, taken out when this is dropped.
+/// A connection's registry entry, removed on drop.
 pub(crate) struct Registered {
     registry: Rc<Registry>,
     id: u64,
@@ -45,7 +45,7 @@ impl Drop for Registered {
 }
 
 impl Registry {
-    /// Enters a connection. One that comes while all are being drained is told so at once.
+    /// Registers a connection. During a drain it receives the drain command immediately.
     pub(crate) fn register(self: &Rc<Self>, peer: Option<SocketAddr>) -> Registered {
         let id = self.next_id.replace(self.next_id.get() + 1);
         let control = Rc::new(Control::new(peer));
@@ -60,18 +60,18 @@ impl Registry {
         }
     }
 
-    /// How many are open.
+    /// Returns the number of open connections.
     pub(crate) fn len(&self) -> usize {
         self.open.borrow().len()
     }
 
-    /// Looks at every open connection; `look` may tell them, and opens or ends none.
+    /// Calls a function on every open connection. It may send commands, but must not register or remove connections.
     pub(crate) fn each(&self, look: impl FnMut(&Rc<Control>)) {
         self.open.borrow().values().for_each(look);
     }
 
-    /// Closes connections that have been idle for `idle_max`, for ever. Looks often enough that
-    /// none stays for more than a quarter longer.
+    /// Closes connections that have been idle for `idle_max`. Sweeps every quarter of that time, within fixed limits.
+    /// Never returns.
     pub(crate) async fn close_idle(self: Rc<Self>, idle_max: Duration) {
         let interval = (idle_max / 4).clamp(IDLE_SWEEP_INTERVAL_MIN, IDLE_SWEEP_INTERVAL_MAX);
         loop {
@@ -86,14 +86,14 @@ impl Registry {
         }
     }
 
-    /// Lets every connection answer what is in flight, for at most `within`, then closes all.
+    /// Lets connections finish their in-flight requests for at most `within`, then closes them all.
     pub(crate) async fn drain(&self, within: Duration) {
         self.draining.set(true);
         self.tell_all(Order::Drain);
         if timeout(within, self.until_empty()).await.is_err() {
             tracing::info!(
                 connections = self.len(),
-                "connections are closed with requests in flight"
+                "drain timed out; closing connections with requests in flight"
             );
             self.tell_all(Order::Close);
             self.until_empty().await;
@@ -127,7 +127,7 @@ mod tests {
 
     use super::*;
 
-    /// Stands for a connection that ends at an order of `ends_at`, or a stricter one.
+    /// Simulates a connection that closes on the command `ends_at` or a more severe one.
     fn connection(registry: &Rc<Registry>, ends_at: Order) -> Rc<Control> {
         let registered = registry.register(None);
         let control = registered.control();
@@ -185,7 +185,7 @@ mod tests {
             assert_eq!(registry.len(), 0);
             let took = begun.elapsed();
             assert!(took >= within && took < within * 2, "{took:?}");
-            // One that comes late is told at once.
+            // A connection that registers during a drain is drained immediately.
             assert_eq!(connection(&registry, Order::Drain).order(), Order::Drain);
         });
     }

@@ -1,16 +1,13 @@
-//! The memory that requests may hold, from the moment a frame is admitted to its answer.
+//! A shard's memory budget for requests, from admitting a frame until its response is ready.
 //!
-//! Owns one shard's budget for it, in pools: one for small frames, one for large, and one for requests
-//! that wait for something to happen, which may take a minute. It must not know sockets or frames:
-//! whoever keeps a request's bytes keeps its [`Charge`].
+//! The budget has pools for small frames, large frames, working memory, and long-polling requests, which may wait for a
+//! minute. It is independent of sockets and frames: code that keeps a request's bytes keeps its [`Charge`].
 //!
-//! A frame is charged whole, and at once: one that does not fit waits in line, unread, and holds
-//! nothing of its pool meanwhile, so frames never wait for each other. Of large frames the smallest
-//! go first, so that a crowd that announces giants holds up other giants; those have their turns too. A small frame is charged
-//! when all of it has come; of a larger one at most [`SMALL_FRAME_BYTES_MAX`] have come by then.
-//! So who announces much and sends little costs that much and no more, and who sends half of a
-//! large frame and stops stands in nobody's way but that of other large frames, and there only
-//! as long as nobody waits: see `pressure`.
+//! A frame is charged in full and atomically. One that does not fit waits unread and holds nothing of its pool, so
+//! frames cannot deadlock. Large frames are served smallest first, without starvation, so that many huge frames delay
+//! only each other. A small frame is charged when complete, a larger one after at most [`SMALL_FRAME_BYTES_MAX`] bytes.
+//! A client that declares a large frame and sends little therefore costs at most that much. One that stalls halfway
+//! through a large frame blocks only other large frames, and is evicted once there are waiters.
 
 use std::rc::Rc;
 
@@ -23,24 +20,24 @@ use crate::limits::{
     WORKING_BYTES_PER_PARTITION,
 };
 
-/// Which of the pools.
+/// A pool of request memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Pool {
-    /// Of frames of at most [`SMALL_FRAME_BYTES_MAX`].
+    /// Frames of at most [`SMALL_FRAME_BYTES_MAX`].
     Small,
-    /// Of the others, and of small ones as far as there is room.
+    /// Larger frames, and small ones while there is spare capacity.
     Large,
-    /// Of those that are parked. Nobody waits for it.
+    /// Long-polling requests. This pool never has waiters.
     Parked,
     /// Working memory of large requests: their decoded form and the lists that their handlers work on.
     Working,
 }
 
-/// How many there are.
+/// The number of pools.
 pub(crate) const POOLS: usize = 4;
 
 impl Pool {
-    /// The one that a frame of so many bytes waits for.
+    /// Returns the pool that a frame of this size waits for.
     fn of(bytes: usize) -> Pool {
         if bytes <= SMALL_FRAME_BYTES_MAX {
             Pool::Small
@@ -50,13 +47,13 @@ impl Pool {
     }
 }
 
-/// One shard's request memory. Clones are the same.
+/// One shard's request memory. Clones share the budget.
 #[derive(Clone)]
 pub(crate) struct RequestMemory {
     budget: Budget,
 }
 
-/// The part of so much request memory that large frames have: no frame can be larger.
+/// Returns the size of the pool for large frames, given the total request memory. No frame can be larger.
 pub(crate) fn large_frames_bytes(bytes: u64) -> u64 {
     bytes - bytes / SMALL_FRAMES_DIVISOR - bytes / PARKED_DIVISOR
 }
@@ -83,7 +80,7 @@ impl RequestMemory {
         }
     }
 
-    /// Memory for a whole frame of so many bytes, unless it would have to be waited for.
+    /// Reserves memory for a whole frame, or returns `None` if that would require waiting.
     pub(crate) fn try_charge(&self, bytes: usize, holding: &Rc<Holding>) -> Option<Charge> {
         [Pool::of(bytes), Pool::Large].into_iter().find_map(|pool| {
             let permit = self.budget.try_take(pool as usize, bytes as u64)?;
@@ -91,8 +88,8 @@ impl RequestMemory {
         })
     }
 
-    /// Waits for memory for a whole frame of so many bytes, for as long as it takes. Whoever waits
-    /// holds nothing meanwhile that another frame may wait for.
+    /// Reserves memory for a whole frame, waiting without a timeout. The caller must not hold memory that another frame
+    /// may wait for.
     pub(crate) async fn charge(&self, bytes: usize, holding: &Rc<Holding>) -> Charge {
         if let Some(charge) = self.try_charge(bytes, holding) {
             return charge;
@@ -125,23 +122,23 @@ impl RequestMemory {
         Charge::new(Pool::Working, permit, holding)
     }
 
-    /// Whether so many bytes may be read ahead of frames: while half of the large frames' memory is free, and
-    /// no frame waits for it.
+    /// Returns whether `bytes` may be read ahead: only while half of the pool for large frames is free and it has no
+    /// waiters.
     pub(crate) fn has_room_ahead(&self, bytes: usize) -> bool {
         let large = Pool::Large as usize;
         let least = (self.budget.total(large) / 2).max(bytes as u64);
         self.budget.free(large) >= least && self.budget.waiters(large) == 0
     }
 
-    /// Memory for what was read ahead; there is some right after [`Self::has_room_ahead`]. Never waits: whoever
-    /// holds some could otherwise wait for others who do.
+    /// Reserves memory for read-ahead bytes. Succeeds right after [`Self::has_room_ahead`] returned `true`. Never
+    /// waits, because holders of such memory could otherwise deadlock.
     pub(crate) fn try_charge_ahead(&self, bytes: usize, holding: &Rc<Holding>) -> Option<Charge> {
         let permit = self.budget.try_take(Pool::Large as usize, bytes as u64)?;
         Some(Charge::new(Pool::Large, permit, holding))
     }
 
-    /// Moves what a request holds to where nobody waits for it, as nobody can say how long it will take;
-    /// whether there is room.
+    /// Moves a charge to the long-poll pool, so that a request of unknown duration blocks no other. Returns `false` if
+    /// that pool is full.
     pub(crate) fn park(&self, charge: &mut Charge) -> bool {
         let bytes = match charge.pool {
             // A waiting fetch keeps only its list of partitions. Most of the estimate is for their results.
@@ -155,25 +152,25 @@ impl RequestMemory {
         true
     }
 
-    /// Ends once somebody waits.
+    /// Completes once any pool has a waiter.
     pub(crate) async fn is_waited_for(&self) {
         self.budget.is_waited_for().await;
     }
 
-    /// How many wait for memory of that pool, and for how many bytes together.
+    /// Returns the number of waiters for `pool` and the total bytes that they need.
     pub(crate) fn waiters(&self, pool: Pool) -> (usize, u64) {
         let pool = pool as usize;
         (self.budget.waiters(pool), self.budget.wanted(pool))
     }
 
-    /// Bytes that nobody holds.
+    /// Returns the free bytes in all pools.
     #[cfg(any(test, feature = "fuzzing"))]
     pub(crate) fn available(&self) -> u64 {
         (0..POOLS).map(|pool| self.budget.free(pool)).sum()
     }
 }
 
-/// The request memory that a frame holds, given back when this is dropped.
+/// A reservation of request memory, released on drop.
 #[derive(Debug)]
 pub(crate) struct Charge {
     pool: Pool,
@@ -191,7 +188,7 @@ impl Charge {
         }
     }
 
-    /// Bytes that are charged.
+    /// Returns the reserved bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.permit.count()
     }
@@ -240,7 +237,7 @@ mod tests {
             assert_eq!(*served.borrow(), ["small", "large"]);
             assert_eq!(memory.waiters(Pool::Large), (0, 0));
 
-            // A crowd of small ones has all of it, but for what those that park have.
+            // Small frames can fill every pool except the one for long polls.
             let mut held = Vec::new();
             let parked = 8 * MIB / PARKED_DIVISOR as usize;
             for _ in 0..(8 * MIB - parked) / SMALL_FRAME_BYTES_MAX {
@@ -249,7 +246,7 @@ mod tests {
             }
             assert!(held.iter().all(Result::is_ok));
             assert_eq!(memory.available(), parked as u64);
-            // One of them parks: what it had is free for the next.
+            // Parking one request frees its memory for the next.
             let mut parks = held.pop().unwrap().unwrap();
             assert!(memory.park(&mut parks));
             assert_eq!(holding.held(Pool::Parked), SMALL_FRAME_BYTES_MAX as u64);
@@ -266,7 +263,7 @@ mod tests {
         Simulation::new(3).run(async {
             let memory = RequestMemory::new(8 * MIB as u64);
             let served = Rc::new(Cell::new(0));
-            // Each stands still for as long as one may when many wait.
+            // Each huge frame stalls for the minimum stall timeout.
             for _ in 0..2_000 {
                 let (memory, served) = (memory.clone(), Rc::clone(&served));
                 spawn("giant", async move {
@@ -278,7 +275,7 @@ mod tests {
                 .detach();
             }
             sleep(Duration::from_millis(950)).await;
-            // An ordinary one waits for the giant that has begun, and for no other.
+            // An ordinary large frame waits only for the huge frame in progress.
             for _ in 0..20 {
                 let began = tailwater_shards::now();
                 drop(memory.charge(MIB, &Rc::default()).await);
@@ -295,7 +292,7 @@ mod tests {
         Simulation::new(2).run(async {
             let memory = RequestMemory::new(8 * MIB as u64);
             let done = Rc::new(Cell::new(0));
-            // Each wants most of it; so none could ever go on if each held a part.
+            // Each frame needs most of the pool, so partial reservations would deadlock.
             for _ in 0..50 {
                 let (memory, done) = (memory.clone(), Rc::clone(&done));
                 spawn("frame", async move {

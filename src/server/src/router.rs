@@ -1,5 +1,5 @@
-//! From a frame to its handler, and from the handler's answer to a reply. How an API is treated on that
-//! way says its row in [`apis`](crate::apis).
+//! Decodes frames, dispatches requests to handlers and encodes their responses, according to the table in
+//! [`apis`](crate::apis).
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
@@ -28,25 +28,25 @@ use crate::shard::Shard;
 use crate::stages::Stages;
 use crate::whose::{EXPLAINED_CLIENT, Whose};
 
-/// What a connection's requests have in common.
+/// State shared by all requests of a connection.
 pub(crate) struct Session {
     pub(crate) control: Rc<Control>,
-    /// What the client called itself last.
+    /// The client ID of the latest request.
     client_id: RefCell<Option<Arc<str>>>,
-    /// Whether it called itself one whose requests are explained.
+    /// Whether the client ID asks for the timings of every request to be recorded.
     explains: Cell<bool>,
-    /// Its fetch session, and which rights held when that was checked.
+    /// The ACL version at which the connection's fetch session was authorized, and the session's ID.
     pub(crate) fetches_at: Cell<Option<(u64, i32)>>,
-    /// What its user may do.
+    /// The principal and its cached authorization decisions.
     pub(crate) access: Access,
-    /// How its user logs in.
+    /// The SASL authentication state.
     pub(crate) login: Login,
-    /// What it uses of its user's quotas.
+    /// The connection's quota accounting.
     pub(crate) usage: Usage,
 }
 
 impl Session {
-    /// Of a connection that has just come in.
+    /// Creates the session of a new connection.
     pub(crate) fn new(control: Rc<Control>, access: Access, login: Login) -> Self {
         let session = Self {
             control,
@@ -65,32 +65,32 @@ impl Session {
         session
     }
 
-    /// Its user has logged in, or has not had to.
+    /// Applies the principal after authentication succeeds, or when none is required.
     pub(crate) fn is_in(&self) {
         self.usage.forget();
         let principal = self.access.principal();
         self.control.is_used_by(Arc::clone(principal.full()));
     }
 
-    /// So much may come in one frame until somebody has logged in.
+    /// Limits frames to `bytes` until the client has authenticated.
     pub(crate) fn bound_frames(&self, bytes: usize) {
         if !self.login.is_in() {
             self.control.frame_bytes_max.set(bytes);
         }
     }
 
-    /// Who is at the other end; none if that cannot be told any more.
+    /// Returns the client's address, if it is known.
     pub(crate) fn peer(&self) -> Option<SocketAddr> {
         self.control.peer()
     }
 
-    /// Whether operators are told of each request.
+    /// Returns whether the timings of every request are recorded.
     pub(crate) fn explains(&self) -> bool {
         self.explains.get()
     }
 
-    /// The client's name for itself as a request says it, but not in the request's memory. Invalid UTF-8 is
-    /// replaced as Java does it.
+    /// Returns the request's client ID as a cached copy, which does not keep the frame alive. Invalid UTF-8 is replaced
+    /// as in Java.
     fn client_id(&self, said: Option<&[u8]>) -> Option<Arc<str>> {
         let mut last = self.client_id.borrow_mut();
         if last.as_deref().map(str::as_bytes) != said {
@@ -103,20 +103,20 @@ impl Session {
     }
 }
 
-/// What a request brings besides its body.
+/// The header, session and resources of a request.
 pub(crate) struct RequestContext {
     pub(crate) header: RequestHeader,
     pub(crate) client_id: Option<Arc<str>>,
     pub(crate) session: Rc<Session>,
     pub(crate) frame_bytes: usize,
     pub(crate) admission: RefCell<Admission>,
-    /// Whether the client lagged when the request queued for its turn to build a large response.
+    /// Whether the client lagged when the request queued for the permit to build a large response.
     pub(crate) lags: Cell<bool>,
 }
 
 impl RequestContext {
-    /// The reply, which takes the admission along. `held` is the answer's memory. Without an answer the
-    /// connection ends.
+    /// Builds the reply and moves the request's resources into it. `held` is the response's memory reservation. Without
+    /// a response, the connection is closed.
     pub(crate) fn reply(&self, answer: Option<Encoded>, held: Option<HeldReply>) -> Reply {
         let mut admission = self.admission.take();
         admission.answered(held);
@@ -129,12 +129,12 @@ impl RequestContext {
     }
 }
 
-/// What the router keeps of a request.
+/// The router's state for one request.
 pub(crate) struct Incoming {
     pub(crate) context: RequestContext,
-    /// Until its handler takes it; of a produce, until it is answered.
+    /// The decoded body, until its handler takes it. A produce keeps it until the response is written.
     pub(crate) body: Option<Request>,
-    /// Of a produce that has begun.
+    /// The state of a produce that has started.
     pub(crate) produce: Option<Produce>,
     /// The body of a large request, until there is working memory to decode it.
     undecoded: Option<Box<UndecodedBody>>,
@@ -147,7 +147,7 @@ struct UndecodedBody {
     working_bytes: usize,
 }
 
-/// One connection's way to the handlers.
+/// Routes one connection's requests to their handlers.
 pub(crate) struct Router {
     shard: Rc<Shard>,
     session: Rc<Session>,
@@ -170,7 +170,7 @@ impl Service for Router {
     fn decode(&self, frame: Frame) -> Result<Box<Exchange<Incoming>>, Ending> {
         let (session, mut bytes) = (&self.session, frame.bytes);
         let frame_bytes = bytes.len();
-        // A message of a login may come without a request around it: it is taken as if it had one.
+        // After SaslHandshake v0, SASL messages have no request header. Treat them as SaslAuthenticate requests.
         let is_bare = session.login.expects_bare_message();
         let (header, client_id) = if is_bare {
             (sasl_authenticate::BARE, None)
@@ -178,11 +178,11 @@ impl Service for Router {
             let read = RequestFrame::decode(&bytes)?;
             session.login.admit(read.header.api)?;
             let (header, client_id) = (read.header, session.client_id(read.client_id));
-            // From here on the bytes are the body's.
+            // Skip the header, leaving the body.
             bytes.advance(read.body_at);
             (header, client_id)
         };
-        // The room first and the body last, so that the parts are written where they stay.
+        // Allocate first and decode the body last, so that the fields are written in place.
         let room = Box::new_uninit();
         let context = RequestContext {
             header,
@@ -218,7 +218,7 @@ impl Service for Router {
         handlers::produce::begin(&self.shard, &mut exchange.request)
     }
 
-    /// Each kind of request gets a box of its own size: that of a fetch stays while it is parked.
+    /// Boxes each kind of request's future separately, to keep it small: a fetch holds its future while it waits.
     fn finish_ordering(&self, mut exchange: Box<Exchange<Incoming>>) -> OrderedStage<'_, Incoming> {
         match exchange.request.body {
             None => Box::pin(self.finish_large(exchange)),
@@ -255,7 +255,7 @@ impl Service for Router {
     }
 }
 
-/// Gives the request to its handler, and the handler's reply to the exchange.
+/// Runs `handler` on the request and stores its reply.
 fn stage_of_handler<'a>(
     mut exchange: Box<Exchange<Incoming>>,
     handler: impl AsyncFnOnce(&RequestContext, Request, &mut Stages) -> Reply + 'a,
@@ -264,7 +264,7 @@ fn stage_of_handler<'a>(
         let (request, stages) = (&mut exchange.request, &mut exchange.stages);
         let body = request.body.take().expect("a request begins once");
         exchange.reply = handler(&request.context, body, stages).await;
-        // No charge covers the client id from here on, so the request lets go of it.
+        // The client ID is no longer covered by a memory charge, so drop it.
         request.context.client_id = None;
         exchange
     })
@@ -333,13 +333,13 @@ impl Router {
         }
     }
 
-    /// Returns the class of the turn that `request` needs before its handler runs.
+    /// Returns the response class, which selects the permit that `request` needs before its handler runs.
     fn response_class(&self, context: &RequestContext, request: &Request) -> Answer {
         match request {
             Request::Metadata(request) if metadata::creates(&self.shard, request) => {
                 Answer::FromOthers
             }
-            // Matching may take seconds, so the handler takes the turn afterwards.
+            // Matching may take seconds, so the handler acquires the permit afterwards.
             Request::ListTransactions(request) if list_transactions::pattern(request).is_some() => {
                 Answer::Small
             }
@@ -376,15 +376,15 @@ impl Router {
     }
 }
 
-/// Encodes an answer; `None` for one that its version cannot carry, which is a mistake of ours and
-/// ends the connection.
+/// Encodes a response. Returns `None` if the request's version cannot represent it, which is a broker bug and closes
+/// the connection.
 pub(crate) fn encode(header: &RequestHeader, response: Response) -> Option<Encoded> {
     encoded(header, encode_response(header, response))
 }
 
-/// As [`encode`], of an answer that a handler has written.
+/// Logs and discards an encoding error, as [`encode`] does, for a response that the handler encoded itself.
 pub(crate) fn encoded<T>(header: &RequestHeader, answer: Result<T, WireError>) -> Option<T> {
     answer
-        .inspect_err(|error| tracing::error!(?header, "an answer could not be encoded: {error}"))
+        .inspect_err(|error| tracing::error!(?header, %error, "failed to encode response"))
         .ok()
 }

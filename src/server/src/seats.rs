@@ -1,7 +1,7 @@
-//! How many connections there are, over all shards and of each address.
+//! Connection limits, in total and per client address.
 //!
-//! Owned by shard 0, whichever port a connection came to. A seat is given for each accepted socket,
-//! travels to the shard that serves it, and is given back by being dropped there.
+//! Shard 0 owns the counts for all ports. Each accepted socket gets a permit, which moves to the serving shard and is
+//! released when dropped there.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -14,22 +14,23 @@ use tailwater_shards::{Counter, ShardId, now};
 
 use crate::config::ConnectionLimits;
 
-/// Addresses without connections are forgotten once this many more than needed are remembered.
+/// Addresses without connections are evicted once the table exceeds the number of open connections by this many
+/// entries.
 const STALE_ADDRESSES_MAX: usize = 1024;
 
-/// Why a connection was not let in.
+/// The reason for rejecting a connection.
 #[derive(Debug, Clone, Copy, PartialEq, thiserror::Error)]
 pub(crate) enum Turned {
-    #[error("there are max.connections = {0} connections")]
+    #[error("max.connections ({0}) reached")]
     Full(usize),
-    #[error("its address has max.connections.per.ip = {0} connections")]
+    #[error("max.connections.per.ip ({0}) reached")]
     AddressFull(usize),
-    #[error("its address makes more than its quota of {0} connections a second")]
+    #[error("the client address exceeds its quota of {0} new connections per second")]
     AddressTooFast(f64),
 }
 
 impl Turned {
-    /// What it is counted as.
+    /// Returns the counter for this kind of rejection.
     pub(crate) fn counter(self) -> Counter {
         match self {
             Self::Full(_) => Counter::RefusedConnections,
@@ -38,7 +39,7 @@ impl Turned {
     }
 }
 
-/// One connection's seat in the counts.
+/// One connection's entry in the connection counts, released on drop.
 #[derive(Debug)]
 pub(crate) struct Seat {
     of_shard: Arc<AtomicUsize>,
@@ -52,24 +53,24 @@ impl Drop for Seat {
     }
 }
 
-/// How many connections may come in a second.
+/// Limits on new connections per second.
 pub(crate) struct Pace {
     /// `max.connection.creation.rate`.
     pub(crate) all: u32,
-    /// The quota of the address.
+    /// The connection rate quota of the client's address.
     pub(crate) of_address: Option<f64>,
-    /// What comes at once may be as much as comes in this time.
+    /// The burst size, expressed as time at the allowed rate.
     pub(crate) window: Duration,
 }
 
-/// What is known of an address.
+/// The connection count and rate of one client address.
 #[derive(Default)]
 struct OfAddress {
     open: Arc<AtomicUsize>,
     came: Bucket,
 }
 
-/// The counts. Other shards only ever lower them, by dropping seats.
+/// Connection counts and limits. Other shards only decrement the counts, by dropping permits.
 pub(crate) struct Seats {
     connections_max: usize,
     per_address_max: usize,
@@ -89,10 +90,10 @@ impl Seats {
         }
     }
 
-    /// Counts a connection that has come. How long the next one is to be left waiting.
+    /// Charges a new connection to the rate limits. Returns how long to delay accepting.
     ///
     /// # Errors
-    /// Its address makes them too fast: it is to be closed at once.
+    /// The address exceeds its rate quota; the connection must be closed.
     pub(crate) fn pace(&mut self, address: IpAddr, pace: &Pace) -> Result<Duration, Turned> {
         let at = now().as_nanos();
         if let Some(rate) = pace.of_address {
@@ -111,10 +112,10 @@ impl Seats {
             .take(1.0, f64::from(pace.all.max(1)), pace.window, at))
     }
 
-    /// Gives a seat on the shard with the fewest connections; of equals, the first.
+    /// Admits a connection to the shard with the fewest connections, the first one on a tie.
     ///
     /// # Errors
-    /// At a limit: the connection is to be closed at once.
+    /// A limit is reached; the connection must be closed.
     pub(crate) fn admit(&mut self, address: IpAddr) -> Result<(ShardId, Seat), Turned> {
         let counts = self
             .shards
@@ -126,8 +127,8 @@ impl Seats {
         Ok((shard, self.admit_to(shard, address)?))
     }
 
-    /// Gives a seat on that shard, to whose own port the connection came. The limits are those of
-    /// all ports together: one shard may have as many as all may.
+    /// Admits a connection that arrived on the port of `shard`. The limits apply to all ports together, so one shard
+    /// may use them entirely.
     ///
     /// # Errors
     /// As [`Seats::admit`].
@@ -143,7 +144,7 @@ impl Seats {
         let of_shard = self
             .shards
             .get(usize::from(shard.0))
-            .expect("there is that shard");
+            .expect("the shard exists");
         of_shard.fetch_add(1, Ordering::Relaxed);
         of_address.fetch_add(1, Ordering::Relaxed);
         Ok(Seat {
@@ -152,7 +153,7 @@ impl Seats {
         })
     }
 
-    /// Connections that are open.
+    /// Returns the number of open connections.
     fn open(&self) -> usize {
         self.shards
             .iter()
@@ -201,7 +202,7 @@ mod tests {
             .map(|_| seats.admit_to(ShardId(0), address(1)).unwrap())
             .collect();
         let (shard, _seat) = seats.admit(address(1)).unwrap();
-        assert_eq!(shard, ShardId(1), "its own port's count there too");
+        assert_eq!(shard, ShardId(1), "connections to a shard's own port count towards its load");
         let per_address = seats.admit_to(ShardId(1), address(1)).unwrap_err();
         assert_eq!(per_address, Turned::AddressFull(4));
         let _fifth = seats.admit_to(ShardId(0), address(2)).unwrap();

@@ -1,4 +1,4 @@
-//! The server as its owner sees it: start, information, shutdown, end.
+//! The public API for starting, inspecting and stopping a server.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -16,16 +16,15 @@ use crate::program::Program;
 use crate::security::Protocol;
 use crate::staging;
 
-/// Starts servers.
+/// The entry point for starting a server.
 #[derive(Debug)]
 pub struct Server;
 
 impl Server {
-    /// Recovers the data directory, starts the shards and opens the listener. When it returns
-    /// clients can connect.
+    /// Recovers the data directory, starts the shards and opens the listeners. Clients can connect once this returns.
     ///
     /// # Errors
-    /// One sentence on what was refused; nothing was served.
+    /// Startup failed before any request was served.
     pub fn start(mut config: ServerConfig) -> Result<RunningServer, StartError> {
         staging::settle(&mut config);
         let mut run = RunConfig::new(config.cpus.clone());
@@ -53,7 +52,7 @@ impl Server {
             }
             Ok(Err(error)) => {
                 shutdown.trigger();
-                // The start's own error says more than how the shards ended.
+                // The startup error is more informative than the shards' exit status.
                 let _ended = running.join();
                 Err(error)
             }
@@ -61,15 +60,14 @@ impl Server {
                 shutdown.trigger();
                 let ended = running.join().err().map(|error| error.to_string());
                 Err(StartError::Engine(
-                    ended.unwrap_or_else(|| "shard 0 ended".to_owned()),
+                    ended.unwrap_or_else(|| "shard 0 exited during startup".to_owned()),
                 ))
             }
         }
     }
 }
 
-/// The directories that files will be in. Those that were made for this start are taken away
-/// again when it is refused, as far as they are empty.
+/// The data and WAL directories. If startup fails, those that it created are removed again if they are empty.
 struct Directories {
     all: Vec<PathBuf>,
     made: Vec<PathBuf>,
@@ -77,7 +75,7 @@ struct Directories {
 
 #[expect(
     clippy::disallowed_methods,
-    reason = "no shard runs yet that could make them"
+    reason = "runs before the shards start"
 )]
 impl Directories {
     fn make(config: &ServerConfig) -> Result<Self, StartError> {
@@ -91,7 +89,7 @@ impl Directories {
         {
             if !dir.exists() {
                 std::fs::create_dir_all(dir).map_err(|error| {
-                    StartError::Storage(format!("cannot make {}: {error}", dir.display()))
+                    StartError::Storage(format!("cannot create directory {}: {error}", dir.display()))
                 })?;
                 directories.made.push(dir.clone());
             }
@@ -107,61 +105,61 @@ impl Directories {
 
 #[expect(
     clippy::disallowed_methods,
-    reason = "no shard runs any more that could take them away"
+    reason = "runs after the shards have stopped"
 )]
 impl Drop for Directories {
     fn drop(&mut self) {
         for dir in &self.made {
-            // One that is not empty any more stays.
+            // A non-empty directory is kept.
             let _removed = std::fs::remove_dir(dir);
         }
     }
 }
 
-/// A shard that is a broker of its own.
+/// A shard that is advertised as a separate broker.
 #[derive(Debug, Clone)]
 pub struct ShardInfo {
-    /// The broker's id.
+    /// The broker ID.
     pub id: i32,
-    /// The address listened on, with its real port.
+    /// The bound address, with its actual port.
     pub addr: SocketAddr,
-    /// `host:port` that clients are told.
+    /// The advertised `host:port`.
     pub advertised: String,
 }
 
-/// A listener that stands.
+/// A bound listener.
 #[derive(Debug, Clone)]
 pub struct ListenerInfo {
-    /// Its name.
+    /// The listener's name.
     pub name: String,
-    /// What it speaks.
+    /// The security protocol.
     pub protocol: Protocol,
-    /// The address listened on, with its real port.
+    /// The bound address, with its actual port.
     pub addr: SocketAddr,
-    /// `host:port` that clients are told; `None` when they are told the shards' instead.
+    /// The advertised `host:port`; `None` if the shards' addresses are advertised instead.
     pub advertised: Option<String>,
-    /// Each shard with a port of its own, in order.
+    /// The shards' own ports, in shard order. Empty without shard-direct routing.
     pub shards: Vec<ShardInfo>,
 }
 
-/// What was started, for the block that is printed at the start.
+/// A description of the started server, for the startup banner.
 #[derive(Debug, Clone)]
 pub struct StartInfo {
-    /// Where clients come in.
+    /// The bound listeners.
     pub listeners: Vec<ListenerInfo>,
-    /// The core of each shard, in the order of the shards.
+    /// The CPU of each shard, in shard order.
     pub cpus: Vec<usize>,
-    /// How they wait.
+    /// Whether idle shards sleep or busy-poll.
     pub poll: Poll,
-    /// Directory of the log.
+    /// The data directory.
     pub data_dir: PathBuf,
-    /// The cluster's id as Kafka writes it: 22 characters.
+    /// The cluster ID in Kafka's 22-character format.
     pub cluster_id: String,
-    /// Where records that wait for no disk are kept, or why nowhere.
+    /// A description of the staging buffers for acks=1, or of their absence.
     pub staging: String,
-    /// What the memory is for.
+    /// The division of the memory budget.
     pub memory: MemoryPlan,
-    /// What was recovered, in one or a few lines.
+    /// A summary of recovery, in one or a few lines.
     pub recovery: String,
 }
 
@@ -208,7 +206,7 @@ impl StartInfo {
     }
 }
 
-/// A server that serves.
+/// A handle to a running server.
 #[derive(Debug)]
 pub struct RunningServer {
     info: StartInfo,
@@ -219,57 +217,57 @@ pub struct RunningServer {
 }
 
 impl RunningServer {
-    /// The first address listened on, with its real port.
+    /// Returns the first listener's bound address, with its actual port.
     pub fn addr(&self) -> SocketAddr {
         let first = self.info.listeners.first();
         first.expect("there is a listener").addr
     }
 
-    /// What was started.
+    /// Returns the description of the started server.
     pub fn info(&self) -> &StartInfo {
         &self.info
     }
 
-    /// What its shards run on.
+    /// Returns the I/O engine in use.
     pub fn engine(&self) -> Engine {
         self.running.engine()
     }
 
-    /// Why no better engine was taken, where nobody chose one.
+    /// Returns the error of a preferred engine, if automatic selection fell back to another.
     pub fn passed_over(&self) -> Option<&BootError> {
         self.running.passed_over()
     }
 
-    /// A switch for any thread. Once it is triggered the server stops accepting, answers what is in flight,
-    /// checkpoints and ends; within a second.
+    /// Returns a shutdown trigger that any thread can use. Once triggered, the server stops accepting, finishes
+    /// in-flight requests, checkpoints and exits, within a second.
     pub fn shutdown_handle(&self) -> Shutdown {
         self.shutdown.clone()
     }
 
-    /// What tells of its connections and partitions.
+    /// Returns the queries that list connections and partitions.
     pub fn censuses(&self) -> Censuses {
         self.censuses.clone()
     }
 
-    /// What copies topics of another cluster, if anything does.
+    /// Returns the mirroring of another cluster's topics, if configured.
     pub fn shadow(&self) -> Option<Arc<Shadow>> {
         self.shadow.clone()
     }
 
-    /// What its shards count by name; readable while they run and after.
+    /// Returns the shards' counters, which stay readable after shutdown.
     pub fn counters(&self) -> Counters {
         self.running.counters()
     }
 
-    /// All that its shards write down of themselves, the counters too.
+    /// Returns all metrics of the shards, including the counters.
     pub fn figures(&self) -> Figures {
         self.running.figures()
     }
 
-    /// Waits until it has stopped.
+    /// Waits until the server has stopped.
     ///
     /// # Errors
-    /// If a shard ended by itself.
+    /// A shard exited unexpectedly.
     pub fn join(self) -> Result<(), ServeError> {
         self.running
             .join()

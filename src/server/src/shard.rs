@@ -1,4 +1,4 @@
-//! What every handler of a shard works with.
+//! The per-shard server state that every handler uses.
 
 use std::cell::Cell;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -31,26 +31,26 @@ use crate::security::{
     Access, Action, Audit, Entrance, Event, HandshakeError, Handshakes, Login, Tls,
 };
 
-/// A listener as one shard has it.
+/// One shard's view of a listener.
 #[derive(Clone)]
 pub(crate) struct Door {
-    /// What its clients are told.
+    /// The advertised brokers and cluster ID.
     pub(crate) identity: Identity,
-    /// What is asked of them.
+    /// The listener's TLS and SASL state.
     pub(crate) entrance: Arc<Entrance>,
 }
 
-/// What a shard's connections share of who may come in and what they may use.
+/// Authentication, quota and audit state shared by a shard's connections.
 pub(crate) struct Guard {
     /// `delegation.token.secret.key`.
     pub(crate) token_secret: Option<Secret>,
-    /// What the operators' console logs in with.
+    /// The web console's password.
     pub(crate) console: Option<Secret>,
-    /// What has been used of quotas, by all shards.
+    /// The token buckets of client quotas, shared by all shards.
     pub(crate) buckets: Arc<Buckets>,
     /// This shard's part of the audit log, if there is one.
     pub(crate) audit: Option<Rc<Audit>>,
-    /// All listeners.
+    /// The security state of all listeners.
     pub(crate) entrances: Vec<Arc<Entrance>>,
     handshakes: Rc<Handshakes>,
     logins: Semaphore,
@@ -75,7 +75,7 @@ impl Guard {
         }
     }
 
-    /// Proves a password or a token aside, when its turn has come.
+    /// Runs a password or token verification on a worker thread, with limited concurrency.
     pub(crate) async fn prove<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -84,8 +84,7 @@ impl Guard {
         aside(work).await
     }
 
-    /// Tells operators why somebody did not come in: everybody's first mistake. A crowd of them is counted, and
-    /// one of it is told.
+    /// Logs a failed authentication: as a warning at most once per [`MISTAKES_TOLD_EVERY`], otherwise at debug level.
     pub(crate) fn tell(
         &self,
         peer: Option<SocketAddr>,
@@ -103,14 +102,14 @@ impl Guard {
     }
 }
 
-/// One shard's server: its broker, its connections and their memory. Clones have the same.
+/// One shard's server: its broker, connections and memory budgets. Clones share state.
 #[derive(Clone)]
 pub(crate) struct Shard {
     pub(crate) broker: Broker,
     pub(crate) identity: Identity,
     pub(crate) entrance: Arc<Entrance>,
     pub(crate) guard: Rc<Guard>,
-    /// What copies topics of another cluster, if anything does.
+    /// The mirroring of another cluster's topics, if configured.
     pub(crate) shadow: Option<Arc<Shadow>>,
     pub(crate) patterns: Rc<PatternQueue>,
     pub(crate) registry: Rc<Registry>,
@@ -122,7 +121,7 @@ pub(crate) struct Shard {
 }
 
 impl Shard {
-    /// A server on top of `broker`.
+    /// Creates a server on top of `broker`.
     pub(crate) fn new(
         broker: Broker,
         door: Door,
@@ -153,7 +152,7 @@ impl Shard {
         })
     }
 
-    /// The same server for connections of another listener.
+    /// Returns a view of this server for another listener.
     pub(crate) fn at(&self, door: Door) -> Self {
         Self {
             identity: door.identity,
@@ -162,7 +161,7 @@ impl Shard {
         }
     }
 
-    /// The same server for connections of the shard's own port: it answers for this shard alone.
+    /// Returns a view of this server for the shard's own port, which does not forward requests to other shards.
     pub(crate) fn direct(&self) -> Self {
         Self {
             broker: self.broker.direct(),
@@ -170,7 +169,7 @@ impl Shard {
         }
     }
 
-    /// Starts what runs beside the connections.
+    /// Spawns the background tasks: admin queries, the audit log, and the closing of stalled and idle connections.
     pub(crate) fn start_sweeping(&self, censuses: Censuses) {
         let shard = tailwater_shards::shard().0;
         let registry = Rc::clone(&self.registry);
@@ -180,14 +179,14 @@ impl Shard {
             all
         };
         let answers = censuses.connections.answer(shard, connections);
-        tailwater_shards::spawn("census", answers).detach();
+        tailwater_shards::spawn("admin query", answers).detach();
         let broker = self.broker.clone();
         let partitions = move || {
             let all = broker.partition_figures().into_iter();
             all.map(|of| (shard, of)).collect()
         };
         let answers = censuses.partitions.answer(shard, partitions);
-        tailwater_shards::spawn("census", answers).detach();
+        tailwater_shards::spawn("admin query", answers).detach();
         if let Some(audit) = &self.guard.audit {
             let writing = Rc::clone(audit).run(self.broker.clone());
             tailwater_shards::spawn("audit log", writing).detach();
@@ -197,7 +196,7 @@ impl Shard {
             requests: self.request_memory.clone(),
             replies: self.replies.clone(),
         };
-        tailwater_shards::spawn("pressure", pressure.watch()).detach();
+        tailwater_shards::spawn("slow client evictor", pressure.watch()).detach();
         let unfinished = pressure::close_unfinished(Rc::clone(&self.registry));
         tailwater_shards::spawn("unfinished frames", unfinished).detach();
         if let Some(idle_max) = self.limits.idle_max {
@@ -206,10 +205,10 @@ impl Shard {
         }
     }
 
-    /// Serves a connection, in a task of its own, until it ends.
+    /// Spawns a task that serves a connection until it closes.
     pub(crate) fn serve(self: &Rc<Self>, stream: Stream, seat: Seat) {
         let shard = Rc::clone(self);
-        // One whose address cannot be told is gone already.
+        // The address is unavailable only if the client has already disconnected.
         let peer = stream.peer_addr().ok();
         let address = peer.map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |peer| peer.ip());
         let connection = async move {
@@ -247,12 +246,12 @@ impl Shard {
             let ending = connection::serve(transport, control, resources, &router).await;
             match ending {
                 Ending::ByPeer | Ending::Drained => {
-                    tracing::trace!(peer = shown, "connection ended: {ending}");
+                    tracing::trace!(peer = shown, reason = %ending, "connection closed");
                 }
                 Ending::Frame(FrameError::SpeaksTls) | Ending::Login(_) => {
                     shard.guard.tell(peer, &shard.entrance.name, &ending);
                 }
-                _ => tracing::debug!(peer = shown, "connection closed: {ending}"),
+                _ => tracing::debug!(peer = shown, reason = %ending, "connection closed"),
             }
         };
         tailwater_shards::spawn_for(user(address), "connection", connection).detach();
@@ -277,7 +276,8 @@ impl Shard {
         }
     }
 
-    /// Encrypts a connection if it is to be: who is at its other end, as far as that can be told now.
+    /// Performs the TLS handshake if the listener requires it. Returns the transport and the certificate's principal,
+    /// or the anonymous one.
     async fn open(&self, stream: Stream) -> Result<(Transport, Principal), HandshakeError> {
         let Some(config) = self.entrance.tls() else {
             return Ok((Transport::new(stream, None), Principal::anonymous()));
@@ -297,8 +297,8 @@ impl Shard {
     }
 }
 
-/// Whom a connection's work is for: its address; of IPv6 that of its network, as one user has all of
-/// it.
+/// Returns the key by which a connection is scheduled fairly: its IPv4 address, or its IPv6 /64 prefix, since one user
+/// controls a whole prefix.
 fn user(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(v6) => {

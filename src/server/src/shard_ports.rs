@@ -1,7 +1,7 @@
-//! Where a server is and what it calls itself there: the bootstrap address, and with shard-direct
-//! routing a port and a broker for each shard.
+//! The bound and advertised addresses: the bootstrap address and, with shard-direct routing, a port and broker ID per
+//! shard.
 //!
-//! Owns which combinations are refused. Ports that cannot be had are found out by listening.
+//! Invalid combinations are rejected here. Unavailable ports are detected when binding.
 
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
@@ -15,10 +15,10 @@ use crate::error::StartError;
 use crate::identity::Node;
 
 impl ServerConfig {
-    /// Refuses addresses that cannot be lived by.
+    /// Validates the listeners' addresses and ports.
     ///
     /// # Errors
-    /// One sentence that names the key.
+    /// A message that names the invalid setting.
     pub(crate) fn check_addresses(&self) -> Result<(), StartError> {
         let shards = self.cpus.len();
         let mut taken: Vec<(&ListenerConfig, RangeInclusive<u16>)> = Vec::new();
@@ -36,7 +36,7 @@ impl ServerConfig {
                 };
                 if let Some((other, _)) = taken.iter().find(meets) {
                     return Err(StartError::Config(format!(
-                        "the listeners {} and {} both want port {}",
+                        "listeners {} and {} both use port {}",
                         other.name,
                         listener.name,
                         ports.start()
@@ -52,15 +52,15 @@ impl ServerConfig {
         let is_too_large = self.node_id > most || shards > usize::try_from(SHARD_IDS).unwrap_or(0);
         if self.has_shard_ports() && is_too_large {
             return Err(StartError::Config(format!(
-                "node-id={} is too large for shard-direct: its {shards} shards are brokers with ids \
-                 from {SHARD_IDS} times that on, so it may be {most} at most",
+                "node-id={} is too large for shard-direct: the broker IDs of the {shards} shards start at {SHARD_IDS} * node-id, so the maximum is {most}",
                 self.node_id
             )));
         }
         Ok(())
     }
 
-    /// Where each shard is to listen: of each listener in order, nowhere without shard-direct routing.
+    /// Returns the addresses for each shard to bind, in listener order. Each list is empty without shard-direct
+    /// routing.
     pub(crate) fn shard_addrs(&self) -> Vec<Vec<SocketAddr>> {
         let of = |shard| {
             let listeners = self.listeners.iter();
@@ -74,8 +74,8 @@ impl ServerConfig {
         (0..self.cpus.len()).map(of).collect()
     }
 
-    /// The brokers that clients of a listener are told of, once the addresses listened on are known: `addr` for
-    /// bootstrapping, and each shard's.
+    /// Returns the brokers advertised on a listener, given the bound bootstrap address `addr` and the shards'
+    /// addresses.
     pub(crate) fn nodes(
         &self,
         listener: &ListenerConfig,
@@ -88,7 +88,7 @@ impl ServerConfig {
         let shards = shards.iter().enumerate();
         shards
             .map(|(shard, addr)| {
-                let id = i32::try_from(shard).expect("checked when it was configured");
+                let id = i32::try_from(shard).expect("validated by check_addresses");
                 let id = self.node_id * SHARD_IDS + id;
                 self.node(id, *addr, direct.advertise.as_ref(), shard)
             })
@@ -115,8 +115,8 @@ impl ServerConfig {
         }
     }
 
-    /// The same for the broker crate, which knows ids and configurations: `shards` has each shard's addresses, of
-    /// each listener.
+    /// Returns the broker IDs and per-broker configs for the `broker` crate. `shards` has the bound addresses, by shard
+    /// and then by listener.
     pub(crate) fn broker_nodes(&self, shards: &[Vec<SocketAddr>]) -> Nodes {
         if !self.has_shard_ports() {
             return Nodes::one(self.node_id);
@@ -136,14 +136,14 @@ impl ServerConfig {
         });
         let all = Nodes::each_shard(self.node_id, configs.collect());
         for (index, node) in (0_u16..).zip(nodes.iter().flatten().take(shards.len())) {
-            assert_eq!(all.id(ShardId(index)), node.id, "both count alike");
+            assert_eq!(all.id(ShardId(index)), node.id, "the server and the broker derive the same broker IDs");
         }
         all
     }
 }
 
 impl ListenerConfig {
-    /// The ports that it takes: for bootstrapping, and the shards'.
+    /// Returns the listener's port ranges: the bootstrap port and the shards' ports.
     fn ports(&self, shards: usize) -> Vec<RangeInclusive<u16>> {
         let own = self.listen.port();
         let direct = self.shard_direct.as_ref().map(|direct| {
@@ -158,7 +158,7 @@ impl ListenerConfig {
         let Some(direct) = &self.shard_direct else {
             if self.listen.ip().to_canonical().is_unspecified() && self.advertise.is_none() {
                 return refuse(format!(
-                    "listening on {} needs an address for clients to connect to: advertise one",
+                    "listening on {} requires an advertised address for clients; set --advertise",
                     self.listen
                 ));
             }
@@ -166,14 +166,14 @@ impl ListenerConfig {
         };
         if self.advertise.is_some() {
             return refuse(
-                "with shard-direct clients are told the addresses of the shards: set \
+                "shard-direct advertises the shards' own addresses; set \
                  advertise-shards in place of advertise"
                     .to_owned(),
             );
         }
         if self.listen.ip().to_canonical().is_unspecified() && direct.advertise.is_none() {
             return refuse(format!(
-                "listening on {} needs an address for clients to connect to: set advertise-shards",
+                "listening on {} requires an advertised address for clients; set --advertise-shards",
                 self.listen
             ));
         }
@@ -181,16 +181,14 @@ impl ListenerConfig {
         let last = last_port("shard-port-base", base, shards)?;
         if base != 0 && (base..=last).contains(&listen) {
             return refuse(format!(
-                "shard-port-base={base} with {shards} shards takes the ports {base} to {last}, and \
-                 listen has {listen}"
+                "shard-port-base={base} with {shards} shards uses ports {base} to {last}, which include the listen port {listen}"
             ));
         }
         if let Some(Advertised { port, .. }) = &direct.advertise {
             last_port("advertise-shards", *port, shards)?;
             if base == 0 && *port != 0 {
                 return refuse(format!(
-                    "advertise-shards has the ports from {port} on, and shard-port-base=0 takes any \
-                     free ones: set both, or advertise port 0"
+                    "advertise-shards starts at port {port}, but shard-port-base=0 picks arbitrary ports; set both, or advertise port 0"
                 ));
             }
         }
@@ -198,14 +196,14 @@ impl ListenerConfig {
     }
 }
 
-/// The last of the shards' ports; that of any free ones is 0.
+/// Returns the last shard's port, or 0 if ports are assigned automatically.
 fn last_port(key: &str, base: u16, shards: usize) -> Result<u16, StartError> {
     let last = u16::try_from(shards.saturating_sub(1)).ok();
     match last.and_then(|last| base.checked_add(last)) {
         _ if base == 0 => Ok(0),
         Some(last) => Ok(last),
         None => Err(StartError::Config(format!(
-            "{key} has port {base}, and {shards} shards from there on end above port 65535"
+            "{key} starts at port {base}, so {shards} shards would exceed port 65535"
         ))),
     }
 }
@@ -214,12 +212,12 @@ fn nth_port(base: u16, shard: usize) -> u16 {
     if base == 0 {
         return 0;
     }
-    let shard = u16::try_from(shard).expect("checked when it was configured");
+    let shard = u16::try_from(shard).expect("validated by check_addresses");
     base.checked_add(shard)
-        .expect("checked when it was configured")
+        .expect("validated by check_addresses")
 }
 
-/// What a shard's broker says of itself that no other says: `nodes` has it as the clients of each listener see it.
+/// Returns the configs that are specific to one shard's broker. `nodes` has that broker as advertised on each listener.
 fn shard_configs(
     listeners: &[ListenerConfig],
     nodes: &[&Node],

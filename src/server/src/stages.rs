@@ -1,8 +1,8 @@
-//! When a request passed each stage of its way, and for how long it was in each.
+//! Per-request timestamps, and the time spent in each processing stage.
 //!
-//! Every request carries these from its first byte on. Nanoseconds of the monotonic clock; zero
-//! means that the stage was not passed. When its answer has left they are added to the shard's
-//! histograms, which cost the shard some plain adds a request: see `tailwater_shards::Latencies`.
+//! Every request carries these from its first byte. Timestamps are nanoseconds of the monotonic clock; zero means that
+//! the stage was skipped. Once the response is sent, the durations are added to the shard's histograms, at the cost of
+//! a few non-atomic additions; see `tailwater_shards::Latencies`.
 
 use std::time::Duration;
 
@@ -10,32 +10,32 @@ use tailwater_broker::produce::ProduceTimes;
 use tailwater_shards::{Instant, Stage, StageTimes, now, record_acknowledgement, record_latency};
 use tailwater_wire::ApiKey;
 
-/// The stamps of one request. They never decrease in the order of the fields, those of a produce
-/// standing between `begun_ns` and `done_ns`; `away_ns` is none, but a duration.
+/// The timestamps of one request, non-decreasing in field order. Those in `produce` lie between `begun_ns` and
+/// `done_ns`. `away_ns` is a duration, not a timestamp.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Stages {
-    /// Which API; `None` only by default.
+    /// The request's API; `None` only in the default value.
     pub api: Option<ApiKey>,
-    /// The frame's length had arrived.
+    /// When the frame's length prefix arrived.
     pub began_ns: u64,
-    /// The whole frame had arrived.
+    /// When the frame was complete.
     pub read_ns: u64,
-    /// Header and body were decoded; `read_ns` for a produce that begins at once.
+    /// When the request was decoded; equals `read_ns` for a produce that starts immediately.
     pub decoded_ns: u64,
-    /// The request's turn on its connection had come.
+    /// When the request started, after waiting for earlier ones on its connection.
     pub begun_ns: u64,
-    /// Of a produce: checks, mesh, append and commit.
+    /// For a produce: the timestamps of validation, cross-shard forwarding, append and WAL write.
     pub produce: ProduceTimes,
-    /// Of a fetch: how long it waited for other shards, between `begun_ns` and `done_ns`.
+    /// For a fetch: the time spent waiting for other shards, between `begun_ns` and `done_ns`.
     pub away_ns: u64,
-    /// Its condition was met: appended, durable, or enough bytes found.
+    /// When the request completed: appended, durable, or enough bytes found.
     pub done_ns: u64,
-    /// The answer was given to the socket.
+    /// When the response was written to the socket.
     pub replied_ns: u64,
 }
 
 impl Stages {
-    /// Of a frame that began to arrive, and had arrived, then. Until they are stamped, decoding and its turn take no time.
+    /// Creates the timestamps of a received frame. Decoding and queueing count as zero until they are stamped.
     pub(crate) fn new(api: ApiKey, began: Instant, read: Instant) -> Self {
         let read_ns = read.as_nanos();
         Self {
@@ -61,12 +61,12 @@ impl Stages {
         self.done_ns = now().as_nanos();
     }
 
-    /// A fetch waited so long for other shards.
+    /// Records how long a fetch waited for other shards.
     pub(crate) fn note_away(&mut self, away: Duration) {
         self.away_ns = u64::try_from(away.as_nanos()).unwrap_or(u64::MAX);
     }
 
-    /// A produce is done: if it was on this shard, just now.
+    /// Records a completed produce. A local one reuses the broker's completion time instead of reading the clock.
     pub(crate) fn stamp_produced(&mut self, times: ProduceTimes) {
         self.produce = times;
         match times.sent_ns == 0 && times.done_ns > 0 {
@@ -75,26 +75,26 @@ impl Stages {
         }
     }
 
-    /// The answer was given to the socket: the request is over, and is recorded.
+    /// Stamps the response as sent, and records the request's latencies.
     pub(crate) fn replied(&mut self, at: Instant) {
         self.replied_ns = at.as_nanos();
         if let Some(kind) = self.kind() {
             let times = self.times();
             record_latency(kind, &times);
-            // One that waited for a sync: it survives a power cut.
+            // The request waited for an fsync, so this is a durable acknowledgement.
             if times.of(Stage::Sync).is_some() {
                 record_acknowledgement(times.total());
             }
         }
     }
 
-    /// What histograms know its API by.
+    /// Returns the histogram index of the request's API.
     pub(crate) fn kind(&self) -> Option<usize> {
-        // A key that no number stands for is none of the table's.
+        // A negative API key has no histogram.
         usize::try_from(self.api? as i16).ok()
     }
 
-    /// How long the request was in each stage.
+    /// Returns the time spent in each stage.
     pub fn times(&self) -> StageTimes {
         let mut way = Way {
             at: self.began_ns,
@@ -116,14 +116,14 @@ impl Stages {
     }
 }
 
-/// Walks from stamp to stamp.
+/// Converts successive timestamps into stage durations.
 struct Way {
     at: u64,
     times: StageTimes,
 }
 
 impl Way {
-    /// In that stage until then, if it was passed at all.
+    /// Attributes the time up to `stamp` to `stage`, unless the stage was skipped.
     fn until(&mut self, stage: Stage, stamp: u64) {
         if stamp > 0 {
             let at = stamp.max(self.at);
@@ -132,7 +132,7 @@ impl Way {
         }
     }
 
-    /// Handled until then, for so long by other shards.
+    /// Splits the time up to `done_ns` into cross-shard waiting and handling.
     fn handled(&mut self, away_ns: u64, done_ns: u64) {
         if away_ns > 0 && done_ns > 0 {
             let away_ns = away_ns.min(done_ns.saturating_sub(self.at));
@@ -200,14 +200,14 @@ mod tests {
         let times = stages(produce(0)).times();
         let expected = [
             ("read", 5),
-            ("order", 20),
-            ("check", 5 + 20),
+            ("request_queue", 20),
+            ("validate", 5 + 20),
             ("append", 10),
-            ("queue", 40),
-            ("write", 300),
-            ("sync", 400),
-            ("wake", 100),
-            ("reply", 10),
+            ("wal_queue", 40),
+            ("wal_write", 300),
+            ("wal_fsync", 400),
+            ("wakeup", 100),
+            ("response_send", 10),
         ];
         assert_eq!(nonzero(&times), expected);
         assert_eq!(times.total(), 910);
@@ -233,7 +233,7 @@ mod tests {
         assert_eq!(times.of(Stage::Mesh), Some(70));
         assert_eq!(times.of(Stage::Handle), Some(800));
         assert_eq!(times.total(), 910);
-        // Never more than there is.
+        // Cross-shard time is capped at the handling time.
         fetch.away_ns = 5_000;
         assert_eq!(fetch.times().total(), 910);
     }

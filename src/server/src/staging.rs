@@ -1,4 +1,4 @@
-//! Whether the shards can have staging rings, and what the start says of it.
+//! Checks whether the shards can have staging buffers, and describes the result for the startup banner.
 
 use std::path::{Path, PathBuf};
 
@@ -6,13 +6,13 @@ use tailwater_storage::StorageConfig;
 
 use crate::config::ServerConfig;
 
-/// Leaves the directory out of the configuration if no ring can be made there, and says why.
+/// Disables staging, and logs the reason, if its directory cannot hold the buffers.
 pub(crate) fn settle(config: &mut ServerConfig) {
     let bytes = ring_bytes() * config.cpus.len() as u64;
     let Some(dir) = dir(config) else {
         return;
     };
-    // The data directory is yet to be made, perhaps.
+    // The data directory may not exist yet.
     let there = dir.ancestors().find(|above| above.is_dir());
     if let Err(error) = tailwater_shards::probe_staging(there.unwrap_or(Path::new(".")), bytes) {
         let dir = dir.display();
@@ -21,31 +21,31 @@ pub(crate) fn settle(config: &mut ServerConfig) {
             .as_ref()
             .is_some_and(|dir| dir.is_absolute())
         {
-            true => tracing::warn!(%error, %dir, "there will be no staging rings"),
-            // Nobody asked for them there.
-            false => tracing::debug!(%error, %dir, "there will be no staging rings"),
+            true => tracing::warn!(%error, %dir, "staging buffers unavailable; acks=1 will wait for the WAL write"),
+            // A relative path is the default, not a user's choice, so do not warn.
+            false => tracing::debug!(%error, %dir, "staging buffers unavailable; acks=1 will wait for the WAL write"),
         }
         config.staging_dir = None;
     }
 }
 
-/// Where the rings are to be.
+/// Returns the directory of the staging buffers.
 fn dir(config: &ServerConfig) -> Option<PathBuf> {
     let dir = config.staging_dir.as_ref();
     dir.map(|dir| config.data_dir.join(dir))
 }
 
-/// What it says, when so many shards have got their rings.
+/// Formats the banner line, given the number of shards that have a staging buffer.
 pub(crate) fn told(config: &ServerConfig, staged: u16) -> String {
     let shards = config.cpus.len();
     let Some(dir) = dir(config).filter(|_| staged > 0) else {
-        return "none: acks=1 waits for its write".to_owned();
+        return "none: acks=1 waits for the WAL write".to_owned();
     };
     let dir = dir.display();
-    let kept = "acks=1 is kept in memory that outlives this process, not the machine";
+    let kept = "acks=1 records are buffered in memory that survives a process crash, but not a reboot";
     match usize::from(staged) == shards {
         true => format!("{dir}: {kept}"),
-        false => format!("{dir}: {kept}, by {staged} of {shards} shards; it has no room for more"),
+        false => format!("{dir}: {kept} (on {staged} of {shards} shards; no space for more)"),
     }
 }
 
@@ -63,8 +63,8 @@ mod tests {
         let mut config = config(1 << 30, None);
         config.cpus = vec![0, 1];
         config.staging_dir = Some("/dev/shm".into());
-        assert!(told(&config, 2).ends_with("not the machine"));
-        assert!(told(&config, 1).contains("by 1 of 2 shards"));
+        assert!(told(&config, 2).ends_with("not a reboot"));
+        assert!(told(&config, 1).contains("on 1 of 2 shards"));
         assert!(told(&config, 0).starts_with("none"));
         config.staging_dir = None;
         assert!(told(&config, 0).starts_with("none"));

@@ -1,7 +1,7 @@
-//! Whose a slow request was, and what it was about: told to operators with where its time went.
+//! Records the client and partition of slow requests, with their stage timings, for the admin API.
 //!
-//! Looked at when the answer is there; a request that becomes slow by its answer alone is not among them.
-//! One that may wait for something to happen is none of them either, however long it took.
+//! Slowness is evaluated when the response is ready, so a request that is slow only in sending is not recorded.
+//! Long-polling requests are never recorded.
 
 use std::sync::Arc;
 
@@ -10,10 +10,10 @@ use tailwater_shards::{Instant, is_slow, record_slow};
 use crate::router::RequestContext;
 use crate::stages::Stages;
 
-/// A client whose name for itself begins so has each of its requests explained.
+/// Every request of a client whose ID has this prefix is recorded, slow or not.
 pub(crate) const EXPLAINED_CLIENT: &str = "tailwater-explain";
 
-/// Kept with the reply until that has left.
+/// The client and subject of a slow request, kept until its response is sent.
 #[derive(Debug)]
 pub(crate) struct Whose {
     client: Arc<str>,
@@ -22,7 +22,7 @@ pub(crate) struct Whose {
 }
 
 impl Whose {
-    /// Of a request that is to be told, if it is; `about` names a partition, say.
+    /// Returns the details if the request is slow or explained. `about` describes its subject, such as a partition.
     pub(crate) fn of(
         context: &RequestContext,
         stages: &Stages,
@@ -40,7 +40,7 @@ impl Whose {
         }))
     }
 
-    /// The answer has left.
+    /// Records the request once its response is sent.
     pub(crate) fn tell(self, stages: &Stages) {
         if let Some(kind) = stages.kind() {
             record_slow(kind, stages.times(), self.client, self.about, self.explains);

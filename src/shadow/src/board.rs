@@ -1,5 +1,5 @@
-//! What the parts of a shadow tell each other across shards. Whoever writes a value replaces it as a
-//! whole; a lock is held for the copy of a pointer, and never on the way of a record.
+//! State shared between the shadow's tasks on all shards. Writers replace a value as a whole, so a lock is held only to
+//! copy a pointer and never on the data path.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicBool;
@@ -13,10 +13,10 @@ use uuid::Uuid;
 
 use crate::problem::Problem;
 
-/// How often the parts look at the board.
+/// The interval at which tasks poll the shared state.
 pub(crate) const TICK: Duration = Duration::from_millis(100);
 
-/// The latest of a value.
+/// A shared cell that holds the most recently published value.
 #[derive(Debug, Default)]
 pub(crate) struct Latest<T>(Mutex<Arc<T>>);
 
@@ -37,14 +37,14 @@ impl<T> Latest<T> {
 #[derive(Debug, Default)]
 pub(crate) struct Board {
     pub(crate) routes: Latest<Routes>,
-    /// A fetcher has found them wrong.
+    /// Set by a fetcher when `routes` appears to be out of date.
     pub(crate) routes_are_stale: AtomicBool,
-    /// None before the first survey has ended.
+    /// The result of the last metadata sync, or `None` before the first one finishes.
     pub(crate) findings: Latest<Option<Findings>>,
     pub(crate) groups: Latest<GroupFindings>,
-    /// Of each shard, by the ids that topics have here.
+    /// Each shard's mirroring progress, by local topic ID.
     pub(crate) progress: Vec<Latest<BTreeMap<Uuid, Progress>>>,
-    /// For threads that have no broker.
+    /// The local metadata image, for threads that have no broker handle.
     pub(crate) image: Latest<Option<Arc<MetadataImage>>>,
 }
 
@@ -57,50 +57,50 @@ impl Board {
     }
 }
 
-/// Where the source has what is copied.
+/// The source cluster's brokers and partition leaders for the mirrored topics.
 #[derive(Debug, Default)]
 pub(crate) struct Routes {
-    /// Every partition that the source had then is here.
+    /// The latest time at which every partition of the source was known to exist locally.
     pub(crate) complete_at: Option<Instant>,
     pub(crate) brokers: BTreeMap<i32, Address>,
-    /// The source's topics, by the ids that their copies have here, promoted ones too.
+    /// The source topics by local topic ID, including promoted topics.
     pub(crate) topics: BTreeMap<Uuid, Arc<Topic>>,
 }
 
-/// What the last survey has to tell operators.
+/// The errors and warnings of the last metadata sync, for status reports.
 #[derive(Debug, Default)]
 pub(crate) struct Findings {
-    /// What keeps all topics from being copied.
+    /// An error that prevents all topics from being mirrored.
     pub(crate) problem: Option<Problem>,
-    /// What keeps a topic from it.
+    /// Errors that prevent individual topics from being mirrored.
     pub(crate) refused: BTreeMap<Arc<str>, Problem>,
-    /// What a topic's copy lacks of its configurations.
+    /// Per-topic warnings about configurations that could not be copied.
     pub(crate) notes: BTreeMap<Arc<str>, String>,
 }
 
-/// What the last pass over the groups came to.
+/// The result of the last sync of consumer group offsets.
 #[derive(Debug, Default)]
 pub(crate) struct GroupFindings {
-    /// How many have offsets of copied topics.
+    /// The number of groups that have offsets for mirrored topics.
     pub(crate) count: usize,
     pub(crate) problem: Option<String>,
-    /// The topics that were promoted before it began, if it had no problem.
+    /// The topics whose offsets were synced without error after their promotion.
     pub(crate) settled: BTreeSet<Uuid>,
 }
 
-/// How far some partitions of one topic are.
+/// The aggregated mirroring progress of some partitions of one topic.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Progress {
-    /// Of how many the source's end is known.
+    /// The number of partitions whose source high watermark is known.
     pub(crate) known: i32,
-    /// The sum of these ends.
+    /// The sum of the known source high watermarks.
     pub(crate) source_end: i64,
     pub(crate) behind_records: i64,
-    /// The greatest of any, as is the next.
+    /// The maximum time lag of any partition. `silent_ms` is also a maximum.
     pub(crate) behind_ms: u64,
     pub(crate) silent_ms: u64,
     pub(crate) in_transaction: bool,
-    /// The first.
+    /// The first error of any partition.
     pub(crate) problem: Option<String>,
 }
 

@@ -1,4 +1,4 @@
-//! What is copied, from where, and how fast.
+//! The shadow's configuration: source cluster, topic and group selection, and rate limit.
 
 use std::num::NonZeroU64;
 use std::str::FromStr;
@@ -8,26 +8,26 @@ use regex::Regex;
 use tailwater_broker::metadata::check_topic_name;
 use tailwater_client::{Client, Config, Error, OnShard};
 
-/// A question to the source is tried again for so long; then its failure is told, and it is asked anew.
+/// The retry timeout for requests to the source. After it, the failure is reported and the next sync tries again.
 const TRY_MAX: Duration = Duration::from_secs(2);
 
-/// See the module.
+/// The configuration for mirroring a source cluster.
 #[derive(Debug, Clone)]
 pub struct ShadowConfig {
-    /// How the source is reached.
+    /// The client configuration for the source cluster.
     pub source: Config,
-    /// Which of its topics. Its internal ones are never copied.
+    /// The topics to mirror. Internal topics are never mirrored.
     pub topics: Pattern,
-    /// Whose committed offsets, if anybody's.
+    /// The groups whose committed offsets are synced, if any.
     pub groups: Option<Pattern>,
-    /// Of all shards together.
+    /// The fetch rate limit in bytes per second, summed over all shards.
     pub bytes_per_s: Option<NonZeroU64>,
-    /// How often the source is asked for its topics, their configurations and committed offsets.
+    /// The interval for syncing topics, configurations and committed offsets from the source.
     pub refresh: Duration,
 }
 
 impl ShadowConfig {
-    /// The source's first brokers, as `HOST:PORT,...`.
+    /// Returns the source's bootstrap servers as `HOST:PORT,...`.
     pub(crate) fn source_name(&self) -> String {
         let brokers: Vec<_> = self
             .source
@@ -38,7 +38,7 @@ impl ShadowConfig {
         brokers.join(",")
     }
 
-    /// The client in `kept`, which is made if there is none.
+    /// Returns the client cached in `kept`, connecting first if there is none.
     pub(crate) async fn client<'a>(
         &self,
         kept: &'a mut Option<Client<OnShard>>,
@@ -55,7 +55,8 @@ impl ShadowConfig {
     }
 }
 
-/// A regular expression that has to match a whole name. Commas part alternatives, too, unless it has braces.
+/// A regular expression that must match a whole name. Commas also separate alternatives, unless the expression contains
+/// braces.
 #[derive(Debug, Clone)]
 pub struct Pattern {
     text: String,
@@ -72,7 +73,7 @@ impl FromStr for Pattern {
             text.replace(',', "|")
         };
         let whole = Regex::new(&text).and_then(|_| Regex::new(&format!("^(?:{text})$")));
-        let whole = whole.map_err(|error| format!("{error}\nall names are '.*'"))?;
+        let whole = whole.map_err(|error| format!("{error}\nuse '.*' to match all names"))?;
         Ok(Self { text, whole })
     }
 }
@@ -82,7 +83,7 @@ impl Pattern {
         self.whole.is_match(name)
     }
 
-    /// The alternatives that are plain names of topics.
+    /// Returns the alternatives that are literal topic names.
     pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
         self.text
             .split('|')

@@ -1,8 +1,8 @@
-//! One partition that follows: who leads it at the source, what to ask for next, and how far it is.
+//! The fetch state of one mirrored partition: its source leader, next fetch position and lag.
 //!
-//! A leader may move while a fetch waits at the old one. So two fetchers may have asked for the same records: an
-//! answer counts only if its [`Position`] is still the follower's, and its fetcher then has the follower to itself
-//! until the records are durable.
+//! The leader may change while a fetch waits at the old leader, so two fetchers can request the same records. A
+//! response is used only if its [`Position`] is still current, and its fetcher then has exclusive access to the
+//! partition until the records are durable.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -18,18 +18,18 @@ use crate::board::Progress;
 use crate::problem::Problem;
 use crate::trouble::Trouble;
 
-/// A source that has been silent for longer counts as that far ahead.
+/// If the source has not responded for longer than this, the elapsed time is reported as lag.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 
-/// Who leads at the source.
+/// A partition's leader in the source cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Leader {
     pub(crate) node: i32,
-    /// -1 from brokers before Kafka 2.1.
+    /// The leader epoch, or -1 from brokers before Kafka 2.1.
     pub(crate) epoch: i32,
 }
 
-/// What a follower asks for.
+/// The leader, offset and last fetched epoch of a partition's next fetch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Position {
     pub(crate) leader: Leader,
@@ -37,13 +37,13 @@ pub(crate) struct Position {
     pub(crate) last_epoch: i32,
 }
 
-/// A follower in a fetch.
+/// One partition of a fetch request, with the position that was requested.
 pub(crate) struct Ask {
     pub(crate) follower: Rc<Follower>,
     pub(crate) position: Position,
 }
 
-/// The ends of the source's partition.
+/// The log start offset, last stable offset and high watermark of a source partition.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SourceEnds {
     pub(crate) log_start: i64,
@@ -54,7 +54,7 @@ pub(crate) struct SourceEnds {
 pub(crate) struct Follower {
     pub(crate) replica: Replica,
     pub(crate) topic: Arc<str>,
-    /// The topic's id at the source.
+    /// The topic ID in the source cluster.
     pub(crate) source_id: Uuid,
     state: RefCell<Following>,
 }
@@ -64,19 +64,21 @@ struct Following {
     leader: Option<Leader>,
     is_claimed: bool,
     trouble: Option<Trouble>,
-    /// The source's ends, and when they were asked for.
+    /// The source's latest offsets, and when the fetch that returned them was sent.
     heard: Option<(SourceEnds, Instant)>,
-    /// The largest timestamp of the last batch that was copied.
+    /// The maximum timestamp of the last mirrored batch.
     newest_ms: Option<i64>,
-    /// When it last had all that the source had, in Unix ms. None while it is copied from the start.
+    /// When the partition was last caught up, in Unix milliseconds. `None` while it is being mirrored from the start.
     caught_up_ms: Option<i64>,
-    /// The source has sent the same gap twice: its topic was compacted once, or does not say that it is.
+    /// Whether the source has returned the same offset gap twice, which means that the topic was once compacted or does
+    /// not report compaction.
     has_gaps: bool,
-    /// The leader that has said that it has this copy's history, of a source whose fetches do not say so.
+    /// The last leader confirmed not to diverge from the local log. Used for sources whose Fetch version does not
+    /// report divergence.
     agreed_with: Option<Leader>,
 }
 
-/// A follower that one fetcher has to itself, until this is dropped.
+/// A guard that gives one fetcher exclusive access to a partition.
 pub(crate) struct Claim<'a>(&'a Follower);
 
 impl Drop for Claim<'_> {
@@ -86,12 +88,12 @@ impl Drop for Claim<'_> {
 }
 
 impl Ask {
-    /// Whether its answer still counts.
+    /// Returns whether the requested position is still current, so that the response can be used.
     pub(crate) fn is_current(&self) -> bool {
         self.follower.position() == Some(self.position)
     }
 
-    /// None if its answer counts no more.
+    /// Takes exclusive access to the partition, or returns `None` if the response is stale.
     pub(crate) fn claim(&self) -> Option<Claim<'_>> {
         self.is_current().then(|| {
             self.follower.state.borrow_mut().is_claimed = true;
@@ -118,7 +120,7 @@ impl Follower {
         self.replica.topic_partition().partition
     }
 
-    /// A new leader is asked at once, whatever was wrong with the old one.
+    /// Sets the source leader. A leader change cancels any backoff.
     pub(crate) fn route(&self, leader: Option<Leader>) {
         let mut state = self.state.borrow_mut();
         if std::mem::replace(&mut state.leader, leader) != leader
@@ -128,7 +130,7 @@ impl Follower {
         }
     }
 
-    /// None while it is not to be asked for.
+    /// Returns the next fetch position, or `None` while the partition must not be fetched.
     pub(crate) fn position(&self) -> Option<Position> {
         let state = self.state.borrow();
         let rests = state
@@ -139,7 +141,7 @@ impl Follower {
             .leader
             .filter(|_| !rests && !state.is_claimed && self.replica.follows())?;
         if leader.epoch >= 0 {
-            // Metadata may be stale. A leader that was deposed refuses a later epoch, so it takes no records back.
+            // Metadata may be stale. A deposed leader rejects a newer epoch, so it cannot cause a truncation.
             leader.epoch = leader.epoch.max(self.replica.leader_epoch());
         }
         Some(Position {
@@ -153,7 +155,8 @@ impl Follower {
         self.state.borrow().has_gaps || self.replica.is_compacted()
     }
 
-    /// How to get back to a source whose `epoch` ends at `end`. Gaps tell of compaction where configurations are hidden.
+    /// Returns the truncation that matches a source whose `epoch` ends at offset `end`. Offset gaps indicate compaction
+    /// when the source's configurations are not readable.
     pub(crate) fn way_back(&self, epoch: i32, end: i64) -> Back {
         self.replica.way_back(epoch, end, self.may_have_gaps())
     }
@@ -166,7 +169,7 @@ impl Follower {
         self.state.borrow_mut().agreed_with = Some(leader);
     }
 
-    /// The source has answered a fetch that was sent then: with these ends, or that they are as before.
+    /// Records a response to the fetch sent at `asked_at`. `ends` is `None` if the source's offsets are unchanged.
     pub(crate) fn hear(&self, ends: Option<SourceEnds>, asked_at: Instant) {
         let mut state = self.state.borrow_mut();
         let ends = ends.or(state.heard.map(|(ends, _)| ends));
@@ -176,13 +179,13 @@ impl Follower {
         }
     }
 
-    /// A copy from the start is not judged by when an earlier one had caught up.
+    /// Clears the caught-up time, which does not apply when mirroring restarts from the beginning.
     pub(crate) fn begin_anew(&self) {
         self.state.borrow_mut().caught_up_ms = None;
     }
 
-    /// Whether it had caught up, and has since been behind for so long that a source which compacts may have removed
-    /// tombstones and ends of transactions that it has not seen.
+    /// Returns whether the partition was once caught up and has since lagged for so long that compaction at the source
+    /// may have removed tombstones or transaction markers that were never fetched.
     pub(crate) fn may_miss_tombstones(&self) -> bool {
         self.state
             .borrow()
@@ -198,7 +201,7 @@ impl Follower {
         self.state.borrow_mut().trouble = None;
     }
 
-    /// Leaves it out of fetches for a while.
+    /// Records an error and excludes the partition from fetches for a backoff period.
     pub(crate) fn fail(&self, problem: Problem) {
         let mut state = self.state.borrow_mut();
         let before = state.trouble.take();
@@ -207,7 +210,7 @@ impl Follower {
         let trouble = state.trouble.insert(Trouble::after(before, problem, now()));
         if trouble.is_news && self.replica.follows() {
             let problem = &trouble.problem;
-            tracing::warn!(topic = %self.topic, partition = self.index(), "shadow: {problem}");
+            tracing::warn!(topic = %self.topic, partition = self.index(), error = %problem, "shadow: cannot mirror partition");
         }
     }
 

@@ -1,13 +1,16 @@
-//! The shadow: topics of any running Kafka, copied batch for batch at the same offsets and leader epochs.
+//! The shadow: mirrors topics from a running Kafka cluster, preserving batches, offsets and leader epochs.
 //!
-//! Owns the connections to the source, and reads there as a consumer does. On shard 0, `survey` keeps topics and
-//! their configurations in step and says who leads what; `offsets` keeps groups in step. On every shard,
-//! `shard` runs one `fetcher` for each source broker that leads a partition of that shard. It must not know how
-//! records are stored or served. (docs/decisions/shadow.md)
+//! The shadow connects to the source cluster as an ordinary consumer. On shard 0, `metadata_sync` syncs topics,
+//! configurations and partition leaders, and `offsets` syncs committed group offsets. On every shard, `shard` runs one
+//! `fetcher` per source broker that leads one of the shard's partitions. This crate must not depend on how records are
+//! stored or served. See docs/decisions/shadow.md.
 //!
-//! Invariants: no request changes the source; a fetch asks on only from what is durable here; a batch is appended
-//! only after `vet` has passed it; records are given up only on the word of a leader whose epoch is not older than
-//! any seen before, and a topic only on the word of every broker.
+//! Invariants:
+//! - No request modifies the source.
+//! - A fetch only starts from an offset that is durable locally.
+//! - A batch is appended only after `validate` has accepted it.
+//! - Records are truncated only in response to a leader whose epoch is at least the highest seen so far.
+//! - A topic is deleted only if every source broker confirms its deletion.
 
 mod board;
 mod config;
@@ -33,18 +36,19 @@ pub use config::{Pattern, ShadowConfig};
 use pace::Pace;
 pub use status::{STATUS_CONFIG, Status, TopicState, TopicStatus};
 
-/// What the shards of a process share of its shadow.
+/// The shadow's process-wide state, shared by all shards.
 #[derive(Debug)]
 pub struct Shadow {
     config: ShadowConfig,
-    /// What the answers of all fetches of one shard may hold together.
+    /// The limit in bytes on the combined size of one shard's fetch responses.
     shard_bytes_max: u64,
     board: Board,
     pace: Pace,
 }
 
 impl Shadow {
-    /// For so many shards. The fetches of one together ask for `shard_bytes_max` at most.
+    /// Creates the state for `shards` shards. The fetches of one shard request at most `shard_bytes_max` bytes in
+    /// total.
     pub fn new(config: ShadowConfig, shards: u16, shard_bytes_max: u64) -> Arc<Self> {
         Arc::new(Self {
             pace: Pace::new(config.bytes_per_s),
@@ -54,20 +58,20 @@ impl Shadow {
         })
     }
 
-    /// Begins the current shard's part, once every shard has its broker. Drop the tasks only when the shard stops.
+    /// Spawns the current shard's tasks. Call it once every shard has its broker, and drop the tasks only at shutdown.
     pub fn start(self: &Arc<Self>, broker: &Broker) -> Vec<Task<()>> {
         let follow = shard::run(Arc::clone(self), broker.clone());
         let mut tasks = vec![spawn("shadow", follow)];
         if tailwater_shards::shard() == ShardId(0) {
             let survey = survey::run(Arc::clone(self), broker.clone());
-            tasks.push(spawn("shadow-survey", survey));
+            tasks.push(spawn("shadow-metadata", survey));
             let offsets = offsets::run(Arc::clone(self), broker.clone());
             tasks.push(spawn("shadow-offsets", offsets));
         }
         tasks
     }
 
-    /// How far each topic is, as of a tenth of a second ago. For any thread.
+    /// Returns the mirroring status of each topic, up to 100 ms old. Can be called from any thread.
     pub fn status(&self) -> Status {
         match &*self.board.image.load() {
             Some(image) => Status::of(image, Some(self)),

@@ -1,9 +1,9 @@
-//! Committed offsets of the source's groups, kept in step by one task on shard 0.
+//! Syncs the committed offsets of the source's groups, in one task on shard 0.
 //!
-//! An offset is never put beyond what is copied. It moves a group here forward, and back only when the source's
-//! group has gone back. A group that has members here is left alone, and is named if it is behind.
-//! After a promotion offsets still move forward,
-//! up to where the copying ended, for as long as this process lives: a group may leave the source last.
+//! A synced offset never exceeds the mirrored data. A local group's offset moves backwards only if the source group's
+//! offset did. A group with local members is not modified, and is reported if it is behind. After a topic is promoted,
+//! its offsets keep moving forward, up to the promotion offset, until this process exits, because a group may be the
+//! last client to leave the source.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,13 +23,13 @@ use crate::board::{GroupFindings, TICK};
 use crate::problem::Problem;
 use crate::{Pattern, Shadow};
 
-/// ListOffsets' timestamp for the high watermark.
+/// The ListOffsets timestamp that selects the high watermark.
 const LATEST: i64 = -1;
 
-/// A topic's name and a partition's index.
+/// A topic name and partition index.
 type Partition = (Arc<str>, i32);
 
-/// How far a partition is copied.
+/// The end of the mirrored data in a partition.
 #[derive(Debug, Clone, Copy)]
 struct Copied {
     /// The id of the local topic, which may be deleted and re-created during a pass.
@@ -38,7 +38,7 @@ struct Copied {
     is_promoted: bool,
 }
 
-/// A group's offset in a partition: the source's, and as far as it was copied.
+/// A group's committed offset at the source, and the same offset clamped to the end of the mirrored data.
 #[derive(Debug, Clone, Copy)]
 struct Seen {
     there: i64,
@@ -46,7 +46,8 @@ struct Seen {
 }
 
 impl Seen {
-    /// Whether to commit it, after what the pass `before` saw, for a group that has `here`.
+    /// Returns whether to commit this offset locally. `before` is the offset seen by the previous sync, and `here` is
+    /// the local group's offset.
     fn is_due(
         self,
         before: Option<Seen>,
@@ -58,7 +59,8 @@ impl Seen {
         if copied.is_promoted {
             return is_ahead && before.is_none_or(|before| self.clamped > before.clamped);
         }
-        // Nobody knows what the source did before the first look: only members here explain an offset beyond its.
+        // On the first sync, a local offset above the source's means that the source was rewound, unless local members
+        // committed it.
         let went_back = before.map_or(!had_members, |before| self.there < before.there);
         is_ahead || (went_back && here != Some(self.clamped))
     }
@@ -67,13 +69,13 @@ impl Seen {
 struct Offsets {
     shadow: Arc<Shadow>,
     broker: Broker,
-    /// The topics that have followed in this process's life.
+    /// The topics that have been mirrored since this process started.
     topics: BTreeSet<Uuid>,
-    /// By group; as many as the source has.
+    /// The offsets seen by the previous sync, by group. Limited by the number of groups at the source.
     seen: BTreeMap<String, BTreeMap<Partition, Seen>>,
 }
 
-/// Runs until the shard stops, if any groups are wanted.
+/// Runs the offset sync until shutdown. Returns immediately if no groups are configured.
 pub(crate) async fn run(shadow: Arc<Shadow>, broker: Broker) {
     let Some(groups) = shadow.config.groups.clone() else {
         return;
@@ -104,7 +106,7 @@ pub(crate) async fn run(shadow: Arc<Shadow>, broker: Broker) {
 }
 
 impl Offsets {
-    /// The topics whose offsets are kept in step now.
+    /// Returns the topics whose offsets are currently synced.
     fn topics(&mut self) -> Vec<Arc<Topic>> {
         let (image, routes) = (self.broker.image(), self.shadow.board.routes.load());
         self.topics.extend(
@@ -129,7 +131,7 @@ impl Offsets {
         if let Some(news) = &problem
             && told.load().problem != problem
         {
-            tracing::warn!("shadow: {news}");
+            tracing::warn!(error = %news, "shadow: cannot sync group offsets");
         }
         let settled = if problem.is_none() {
             promoted.clone()
@@ -143,7 +145,7 @@ impl Offsets {
         });
     }
 
-    /// Goes over all groups, whatever becomes of each. The first problem.
+    /// Syncs all matching groups, continuing after failures. Returns the first error.
     async fn pass(
         &mut self,
         kept: &mut Option<Client<OnShard>>,
@@ -195,7 +197,8 @@ impl Offsets {
         all
     }
 
-    /// None of a partition that does not tell now, and none at all if producers may have written here by now.
+    /// Returns each partition's local high watermark, or `None` where it is unavailable. All are `None` if the topic is
+    /// no longer mirrored, because local producers may have written to it.
     async fn high_watermarks(&self, topic: &Topic) -> Vec<Option<i64>> {
         let query = |partition| OffsetQuery {
             topic: TopicTarget::Known(topic.id),
@@ -246,7 +249,8 @@ impl Offsets {
             let before = self.seen.get(group).and_then(|all| all.get(&partition));
             let committed = here.get(&partition).copied();
             if seen.is_due(before.copied(), committed, copied, had_members) {
-                // A client waits for the epoch that it finds with its offset.
+                // A consumer waits until metadata reaches the leader epoch committed with its offset, so omit an epoch
+                // that is not known locally.
                 let has_epoch = seen.there <= end && self.knows(&partition, commit.leader_epoch);
                 due.push(OffsetToCommit {
                     topic: TopicRef::Id(copied.topic),
@@ -263,7 +267,7 @@ impl Offsets {
             Err(GroupError::UnknownMemberId) => return Err(Problem::GroupInUse(group.to_owned())),
             Err(error) => return Err(failed(error)),
         }
-        // A partition may be missing from one pass, as while it is truncated.
+        // Keep earlier entries: a partition can be missing from one sync, for example during a truncation.
         let seen = self.seen.entry(group.to_owned()).or_default();
         let image = self.broker.image();
         seen.retain(|(topic, _), _| image.topic(topic).is_some());
@@ -271,14 +275,14 @@ impl Offsets {
         Ok(())
     }
 
-    /// Whether the partition has come to that epoch of the source.
+    /// Returns whether the local partition has reached the source's leader epoch `epoch`.
     fn knows(&self, (topic, index): &Partition, epoch: i32) -> bool {
         let image = self.broker.image();
         let origin = image.topic(topic).and_then(|topic| topic.origin.as_ref());
         origin.is_some_and(|origin| epoch <= origin.epoch(*index))
     }
 
-    /// Asks the coordinator here, and waits for `refresh` at most until it has loaded.
+    /// Sends a request to the local group coordinator, waiting at most `refresh` for it to load.
     async fn ask(&self, group: &str, request: Request) -> Result<Reply, GroupError> {
         let due = now() + self.shadow.config.refresh;
         loop {
@@ -289,13 +293,13 @@ impl Offsets {
         }
     }
 
-    /// Whether the group here is more than offsets that nobody has joined.
+    /// Returns whether any member has ever joined the local group.
     async fn had_members(&self, group: &str) -> Result<bool, GroupError> {
         let Reply::Described(described) = self.ask(group, Request::Describe(group.into())).await?
         else {
-            unreachable!("the reply belongs to the request")
+            unreachable!("reply type does not match the request")
         };
-        // A group of the new protocol is not found by this request.
+        // DescribeGroups fails for KIP-848 consumer groups, so an error counts as having had members.
         Ok(!described.is_ok_and(|group| group.protocol_type.is_empty()))
     }
 
@@ -308,7 +312,7 @@ impl Offsets {
             require_stable: false,
         };
         let Reply::Fetched(fetched) = self.ask(group, Request::Fetch(all)).await? else {
-            unreachable!("the reply belongs to the request")
+            unreachable!("reply type does not match the request")
         };
         let mut here = BTreeMap::new();
         for (topic, offsets) in fetched?.topics {
@@ -343,7 +347,7 @@ impl Offsets {
             offsets,
         };
         let Reply::Committed(outcomes) = self.ask(group, Request::Commit(commit)).await? else {
-            unreachable!("the reply belongs to the request")
+            unreachable!("reply type does not match the request")
         };
         let deleted = Err(GroupError::UnknownTopicId);
         outcomes.into_iter().filter(|it| *it != deleted).collect()
@@ -377,7 +381,7 @@ mod tests {
         assert!(at(5).is_due(None, None, FOLLOWS, true));
         assert!(
             at(5).is_due(None, Some(9), FOLLOWS, false),
-            "it went back while nobody looked"
+            "a source rewind before the first sync must be applied"
         );
         assert!(at(5).is_due(Some(at(5)), Some(3), FOLLOWS, true));
         assert!(!at(5).is_due(None, Some(9), FOLLOWS, true));
@@ -391,7 +395,7 @@ mod tests {
         assert!(!at(2).is_due(Some(at(5)), Some(5), PROMOTED, true));
         assert!(
             !at(5).is_due(Some(at(5)), Some(0), PROMOTED, true),
-            "it was reset here"
+            "a local offset reset must be preserved"
         );
     }
 }

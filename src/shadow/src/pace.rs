@@ -1,4 +1,4 @@
-//! `--rate`: one allowance for all shards, as the time at which what has been fetched is paid for (GCRA).
+//! The `--rate` limiter, shared by all shards. Uses the generic cell rate algorithm (GCRA).
 
 use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use tailwater_shards::{Instant, now, sleep_until};
 
-/// What is left unused counts for so long, and one fetch asks for as much as this time allows.
+/// The burst window. Unused allowance accumulates for this long, and one fetch requests at most one window's worth of
+/// bytes.
 const BURST: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
@@ -23,14 +24,14 @@ impl Pace {
         }
     }
 
-    /// The most that one fetch should ask for.
+    /// Returns the maximum number of bytes that one fetch should request.
     pub(crate) fn fetch_bytes_max(&self) -> u64 {
         self.bytes_per_s.map_or(u64::MAX, |rate| {
             (rate.get() as f64 * BURST.as_secs_f64()) as u64
         })
     }
 
-    /// Waits until so many more bytes are within the rate.
+    /// Charges `bytes` against the rate limit and waits until the rate allows them.
     pub(crate) async fn pay(&self, bytes: usize) {
         let Some(rate) = self.bytes_per_s.filter(|_| bytes > 0) else {
             return;

@@ -1,4 +1,4 @@
-//! What keeps something from being copied. Each is told to operators, and tried again.
+//! Mirroring errors. Each is reported to operators, and the operation is retried.
 
 use std::sync::Arc;
 
@@ -6,39 +6,39 @@ use tailwater_broker::{BrokerError, error_code};
 use tailwater_client::code_name;
 use tailwater_group::GroupError;
 
-/// See the module.
+/// An error that prevents a topic, partition or group from being mirrored.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Problem {
     #[error("{0}")]
     Source(String),
     #[error("the source is older than Kafka 0.11")]
     SourceTooOld,
-    #[error("the source has no topic that matches '{0}', or this user has the right READ on none")]
+    #[error("no source topic matches '{0}', or the user lacks READ permission on all matching topics")]
     NoMatch(String),
-    #[error("the source has no such topic")]
+    #[error("the topic does not exist on the source")]
     NoSuchTopic,
-    #[error("this user lacks the right READ on the topic at the source")]
+    #[error("the user lacks READ permission on the source topic")]
     MayNotRead,
-    #[error("the source answers {}", code_name(*.0))]
+    #[error("the source returned {}", code_name(*.0))]
     Refused(i16),
-    #[error("it has no leader at the source")]
+    #[error("no leader is available on the source")]
     NoLeader,
     #[error(
-        "a topic of this name is here already, and is left as it is; once it is deleted here, the source's is copied"
+        "a local topic with this name already exists; delete it to mirror the source topic"
     )]
     NameTaken,
     #[error(
-        "it is a copy from cluster {copied}, and the source is cluster {found}: it is left as it is"
+        "the topic was mirrored from cluster {copied}, but the source is now cluster {found}; leaving it unchanged"
     )]
     OtherCluster { copied: Arc<str>, found: Arc<str> },
-    #[error("the source's brokers do not agree whether the topic was deleted")]
+    #[error("the source brokers disagree on whether the topic was deleted")]
     MaybeDeleted,
-    #[error("the batch at offset {offset} is damaged ({what}), and is asked for again")]
+    #[error("the batch at offset {offset} is corrupt ({what}); fetching it again")]
     Damaged { offset: i64, what: String },
-    #[error("the batch at offset {offset} is misplaced ({what}), and is asked for again")]
+    #[error("the batch at offset {offset} is out of sequence ({what}); fetching it again")]
     Misplaced { offset: i64, what: String },
     #[error(
-        "offsets {from} to {to} are missing though the topic is not compacted, and are asked for again"
+        "offsets {from} to {to} are missing although the topic is not compacted; fetching them again"
     )]
     Gap { from: i64, to: i64 },
     #[error(
@@ -46,25 +46,25 @@ pub(crate) enum Problem {
     )]
     OldFormat { offset: i64, magic: i8 },
     #[error(
-        "the source does not know this copy's history up to offset {0}; once the topic is deleted here, it is copied again"
+        "the local log up to offset {0} has diverged from the source; delete the local topic to mirror it again"
     )]
     OtherHistory(i64),
     #[error(
-        "the source has compacted away the end of the transaction at offset {0}; once the topic is deleted here, it is copied again"
+        "compaction on the source removed the marker of the transaction at offset {0}; delete the local topic to mirror it again"
     )]
     MarkerMissed(i64),
-    #[error("{0}: start with a larger --wal-size")]
+    #[error("{0}; restart with a larger --wal-size")]
     TooLarge(String),
-    #[error("offsets of group {group} cannot be committed here: {error}")]
+    #[error("cannot commit the offsets of group {group} locally: {error}")]
     Group { group: String, error: GroupError },
-    #[error("group {0} has members here, so it does not get the offsets that it has at the source")]
+    #[error("group {0} has active local members, so its offsets are not synced from the source")]
     GroupInUse(String),
     #[error("{}", .0.in_full())]
     Here(BrokerError),
 }
 
 impl Problem {
-    /// Of Kafka's code for a topic or partition.
+    /// Converts a Kafka error code for a topic or partition.
     pub(crate) fn of_code(code: i16) -> Self {
         match code {
             error_code::TOPIC_AUTHORIZATION_FAILED => Self::MayNotRead,
@@ -75,7 +75,7 @@ impl Problem {
         }
     }
 
-    /// Whether the source may have the partition elsewhere by now.
+    /// Returns whether the error suggests that the partition's leader has changed.
     pub(crate) fn doubts_routes(&self) -> bool {
         matches!(self, Self::Source(_) | Self::NoSuchTopic | Self::Refused(_))
     }

@@ -1,5 +1,6 @@
-//! A fetch session (KIP-227): a request names only the partitions whose position has changed, and its answer only
-//! those with news. When partitions come or go or their leader's epoch changes, a new session replaces the old.
+//! The client side of a fetch session (KIP-227). An incremental request lists only the partitions whose position
+//! changed, and its response only those with changes. A new session starts when the set of partitions or a leader epoch
+//! changes.
 
 use std::time::Duration;
 
@@ -11,11 +12,10 @@ use tailwater_storage::TopicPartition;
 
 use crate::follower::{Ask, Position};
 
-/// How long the source holds a fetch that finds nothing.
+/// The `max_wait_ms` of fetch requests to the source.
 pub(crate) const WAIT: Duration = Duration::from_millis(500);
 
-/// From these versions on Fetch has sessions; checks the leader's epoch; tells where two histories part
-/// (KIP-595); and names topics by their ids.
+/// The first Fetch versions with, in order: sessions, leader epoch checks, diverging epochs (KIP-595), and topic IDs.
 const SESSIONS_FROM: i16 = 7;
 const EPOCHS_FROM: i16 = 9;
 pub(crate) const DIVERGENCE_FROM: i16 = 12;
@@ -23,17 +23,18 @@ pub(crate) const IDS_FROM: i16 = 13;
 
 #[derive(Default)]
 pub(crate) struct Session {
-    /// 0 while the source keeps none.
+    /// The session ID, or 0 if the source has not created a session.
     id: i32,
     epoch: i32,
-    /// What the source knows.
+    /// The partitions and positions last sent to the source.
     told: Vec<(TopicPartition, Position)>,
-    /// Counts full requests: each begins with another partition, as the first ones get the most.
+    /// The index of the first partition in a full request. It rotates because the source fills its response in request
+    /// order.
     turn: usize,
 }
 
 impl Session {
-    /// The next request; `asks` are not empty.
+    /// Builds the next fetch request. `asks` must not be empty.
     pub(crate) fn request(&mut self, asks: &[Ask], version: i16, bytes_max: i32) -> FetchRequest {
         let wanted = asks
             .iter()
@@ -71,17 +72,18 @@ impl Session {
         }
     }
 
-    /// Whether the last request was one whose answer leaves out partitions without news.
+    /// Returns whether the last request was incremental, so that its response omits unchanged partitions.
     pub(crate) fn is_incremental(&self) -> bool {
         self.epoch > 0
     }
 
-    /// The source has answered with this id.
+    /// Stores the session ID from a fetch response.
     pub(crate) fn answered(&mut self, id: i32) {
         self.id = id;
     }
 
-    /// News may have been passed over, which the source would not tell again: the next request is a full one.
+    /// Makes the next request a full fetch. Needed when response data may have been discarded, because the source would
+    /// not send it again in the same session.
     pub(crate) fn begin_anew(&mut self) {
         self.told.clear();
     }

@@ -1,5 +1,5 @@
-//! One shard's part of a shadow: a follower for each partition that it owns, and a fetcher for each source broker
-//! that leads one of them.
+//! The shadow's per-shard task. Keeps the fetch state of each partition on the shard, and runs a fetcher for each
+//! source broker that leads one of them.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -15,21 +15,21 @@ use crate::board::{Progress, Routes, TICK};
 use crate::follower::{Follower, Leader};
 use crate::{Shadow, fetcher};
 
-/// One fetch asks for no more, nor for less.
+/// The upper and lower limits on the bytes requested by one fetch.
 const FETCH_BYTES_MAX: u64 = 8 << 20;
 const FETCH_BYTES_MIN: u64 = 16 << 10;
 
-/// What the fetchers of a shard share.
+/// State shared by the fetchers of one shard.
 pub(crate) struct ShardShadow {
     pub(crate) shadow: Arc<Shadow>,
     pub(crate) broker: Broker,
-    /// By the ids of the source's brokers, in the order of topics and partitions.
+    /// The partitions by source leader ID, sorted by topic and partition.
     led_by: RefCell<BTreeMap<i32, Vec<Rc<Follower>>>>,
 }
 
 type Followers = BTreeMap<TopicPartition, Rc<Follower>>;
 
-/// Runs until the shard stops.
+/// Applies leader changes, starts fetchers and publishes progress until shutdown.
 pub(crate) async fn run(shadow: Arc<Shadow>, broker: Broker) {
     let own = Rc::new(ShardShadow {
         shadow,
@@ -37,7 +37,8 @@ pub(crate) async fn run(shadow: Arc<Shadow>, broker: Broker) {
         led_by: RefCell::default(),
     });
     let (mut routes, mut followers) = (Arc::default(), Followers::new());
-    // A fetcher ends by itself when its broker leads nothing: it may be in the middle of a truncation.
+    // Fetchers are never cancelled, because one may be in the middle of a truncation. Each exits when its broker leads
+    // no partition.
     let mut fetchers: BTreeMap<i32, Task<()>> = BTreeMap::new();
     loop {
         let latest = own.shadow.board.routes.load();
@@ -45,7 +46,7 @@ pub(crate) async fn run(shadow: Arc<Shadow>, broker: Broker) {
             routes = latest;
             own.route(&routes, &mut followers);
         }
-        // Fetchers that still run stay.
+        // Remove the fetchers that have exited.
         fetchers.retain(|_, task| task.now_or_never().is_none());
         for node in own.led_by.borrow().keys() {
             fetchers
@@ -58,12 +59,13 @@ pub(crate) async fn run(shadow: Arc<Shadow>, broker: Broker) {
 }
 
 impl ShardShadow {
-    /// None if that broker leads no partition of this shard.
+    /// Returns this shard's partitions that the source broker `node` leads, or `None` if there are none.
     pub(crate) fn led_by(&self, node: i32) -> Option<Vec<Rc<Follower>>> {
         self.led_by.borrow().get(&node).cloned()
     }
 
-    /// A fetcher's part of the shard's memory and of the rate. A source sends a larger batch all the same.
+    /// Returns one fetcher's byte limit, given the shard's memory budget and the rate limit. The source still returns a
+    /// single batch that exceeds it.
     pub(crate) fn fetch_bytes_max(&self) -> i32 {
         let part = self.shadow.shard_bytes_max / self.led_by.borrow().len().max(1) as u64;
         part.min(self.shadow.pace.fetch_bytes_max())
@@ -71,7 +73,7 @@ impl ShardShadow {
     }
 
     fn route(&self, routes: &Routes, followers: &mut Followers) {
-        // A follower stays as long as its partition follows, so that there are never two of one.
+        // Keep the fetch state as long as its partition is mirrored, so that a partition never has two.
         followers.retain(|tp, _| self.broker.replica(*tp).is_some());
         let mut leaders = BTreeMap::new();
         for (id, topic) in &routes.topics {

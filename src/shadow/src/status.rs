@@ -1,4 +1,4 @@
-//! What operators are told: at the start, by `tailwater shadow status`, and in metrics.
+//! The mirroring status, shown at startup, by `tailwater shadow status`, and in metrics.
 
 use serde::{Deserialize, Serialize};
 use tailwater_broker::metadata::{MetadataImage, Origin, Phase, Topic};
@@ -6,76 +6,77 @@ use tailwater_broker::metadata::{MetadataImage, Origin, Phase, Topic};
 use crate::Shadow;
 use crate::board::{Findings, Progress};
 
-/// The configuration of all brokers whose value is the [`Status`] in JSON. It is told only when it is asked for
-/// alone.
+/// The cluster-wide configuration key whose value is the [`Status`] as JSON. DescribeConfigs returns it only if it is
+/// the only key requested.
 pub const STATUS_CONFIG: &str = "shadow.status";
 
-/// Of a whole broker.
+/// The mirroring status of a broker.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Status {
-    /// The brokers that it copies from, once they have been asked; none if it copies nothing.
+    /// The source's bootstrap servers. `None` if the broker is not mirroring, or before the first metadata sync.
     pub source: Option<String>,
-    /// What keeps all topics from being copied.
+    /// An error that prevents all topics from being mirrored.
     pub problem: Option<String>,
-    /// How many groups are kept in step; none if none are to be.
+    /// The number of groups whose offsets are synced, or `None` if offset sync is disabled.
     pub groups: Option<usize>,
-    /// What keeps a group from it.
+    /// An error that prevents a group's offsets from being synced.
     pub groups_problem: Option<String>,
-    /// By name.
+    /// The topics, sorted by name.
     pub topics: Vec<TopicStatus>,
 }
 
-/// Where a topic stands.
+/// The mirroring state of a topic.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum TopicState {
-    /// It has no copy here.
+    /// The topic could not be mirrored and has no local copy.
     #[default]
     Refused,
-    /// It is being copied.
+    /// The topic is being mirrored.
     Following,
-    /// It is a shadow, and this start of the broker does not copy it.
+    /// The topic is a shadow topic, but the broker is not currently configured to mirror it.
     Paused,
-    /// Its promotion has begun.
+    /// Promotion to a regular topic has started.
     Promoting,
-    /// It is an ordinary topic.
+    /// The topic has been promoted to a regular topic.
     Promoted,
 }
 
-/// Of one topic. Figures are there once the source has answered for each of its partitions.
+/// The mirroring status of one topic. Offsets and lag are present once the source has responded for every partition.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct TopicStatus {
-    /// Its name.
+    /// The topic name.
     pub topic: String,
-    /// Where it stands.
+    /// The mirroring state.
     pub state: TopicState,
-    /// The brokers that it was copied from.
+    /// The bootstrap servers of the cluster that the topic was mirrored from.
     pub source: String,
-    /// How many it has here.
+    /// The local partition count.
     pub partitions: i32,
     /// The sum of the source's high watermarks.
     pub source_end: Option<i64>,
-    /// Offsets that the source has and this copy has not.
+    /// The number of source offsets that have not been mirrored yet.
     pub behind_records: Option<i64>,
-    /// Of the partition that is furthest behind: the age of its newest record here, or how long the source has
-    /// been silent. 0 when all have caught up.
+    /// The largest time lag of any partition in milliseconds: the age of its newest local record, or the time since the
+    /// source last responded. 0 if all partitions are caught up.
     pub behind_ms: Option<u64>,
-    /// The figures and the number of partitions are as the source was so long ago, or later.
+    /// The maximum age in milliseconds of the source data behind the offsets, lag and partition count.
     pub silent_ms: Option<u64>,
-    /// Whether a transaction is open in it.
+    /// Whether the topic has an open transaction.
     pub in_transaction: bool,
-    /// What keeps it, or a partition of it, from being copied.
+    /// An error that prevents the topic or one of its partitions from being mirrored.
     pub problem: Option<String>,
-    /// What it lacks of the source's configurations.
+    /// A warning about source configurations that could not be copied.
     pub note: Option<String>,
-    /// For each partition the first offset that is not the source's, and how many transactions were aborted there.
+    /// For each partition of a promoted topic, the first offset that was not mirrored and the number of transactions
+    /// that the promotion aborted.
     pub promoted_at: Vec<(i64, i32)>,
-    /// Whether committed offsets have been taken over since its promotion.
+    /// Whether committed offsets have been synced since the topic's promotion.
     pub offsets_settled: bool,
 }
 
 impl Status {
-    /// Of a broker with this metadata, which runs that shadow or none.
+    /// Builds the status from a broker's metadata and its running shadow, if any.
     pub fn of(image: &MetadataImage, shadow: Option<&Shadow>) -> Self {
         let copies = image
             .topics()
@@ -99,7 +100,7 @@ impl Status {
         status
     }
 
-    /// Whether the source has been asked, and of each topic it is known how far it is or why not.
+    /// Returns whether the first metadata sync has finished and every mirrored topic has a known lag or an error.
     pub fn is_complete(&self) -> bool {
         let is_told = |topic: &TopicStatus| {
             topic.state != TopicState::Following
@@ -173,14 +174,14 @@ impl TopicStatus {
             (Phase::Following, None) => Self {
                 state: TopicState::Paused,
                 problem: Some(
-                    "this start of the broker does not name it in `shadow --topics`".to_owned(),
+                    "the broker was started without this topic in `shadow --topics`".to_owned(),
                 ),
                 ..known
             },
             (Phase::Promoting { .. }, _) => Self {
                 state: TopicState::Promoting,
                 problem: Some(
-                    "its promotion has not ended: `tailwater shadow promote` ends it".to_owned(),
+                    "promotion is incomplete; run `tailwater shadow promote` to finish it".to_owned(),
                 ),
                 ..known
             },

@@ -1,5 +1,5 @@
-//! Topics appear, grow, change and go here as at the source. One task on shard 0 looks at the source every
-//! `refresh`, and sooner when a fetcher has found its routes wrong.
+//! Creates, expands, reconfigures and deletes local topics to match the source. One task on shard 0 reads the source's
+//! metadata every `refresh`, or sooner if a fetcher reports stale leaders.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,18 +15,18 @@ use crate::Shadow;
 use crate::board::{Findings, Routes, TICK};
 use crate::problem::Problem;
 
-/// What decides which records a topic keeps. The copy gets these even where nobody has set them, as this broker
-/// may have other defaults; the values here are for a copy that may not know the source's.
+/// The configurations that control retention. They are copied even if the source uses its defaults, because the local
+/// defaults may differ. These values, which retain everything, apply if the source's are not readable.
 const KEEPS_ALL: [(&str, &str); 3] = [
     ("cleanup.policy", "delete"),
     ("retention.bytes", "-1"),
     ("retention.ms", "-1"),
 ];
 
-/// So many topics' configurations are asked for at once.
+/// The number of topics per DescribeConfigs request.
 const CONFIGS_AT_ONCE: usize = 100;
 
-/// Runs until the shard stops.
+/// Runs the metadata sync until shutdown.
 pub(crate) async fn run(shadow: Arc<Shadow>, broker: Broker) {
     let (board, refresh) = (&shadow.board, shadow.config.refresh);
     let (mut client, mut pause) = (None, TICK);
@@ -42,7 +42,7 @@ pub(crate) async fn run(shadow: Arc<Shadow>, broker: Broker) {
         board.findings.store(Some(survey.findings));
         let due = now() + refresh;
         sleep(pause.min(refresh)).await;
-        // A source in trouble is asked less and less often.
+        // Back off exponentially while fetchers keep reporting stale metadata.
         let is_troubled = board.routes_are_stale.load(Ordering::Relaxed);
         pause = if is_troubled {
             (pause * 2).min(refresh)
@@ -59,16 +59,16 @@ fn log_news(before: Option<&Findings>, findings: &Findings) {
     if let Some(problem) = &findings.problem
         && before.is_none_or(|before| before.problem != findings.problem)
     {
-        tracing::warn!("shadow: {problem}");
+        tracing::warn!(error = %problem, "shadow: metadata sync failed");
     }
     for (topic, problem) in &findings.refused {
         if before.and_then(|before| before.refused.get(topic)) != Some(problem) {
-            tracing::warn!(%topic, "shadow: {problem}");
+            tracing::warn!(%topic, error = %problem, "shadow: cannot mirror topic");
         }
     }
 }
 
-/// One look at the source.
+/// One round of metadata sync.
 struct Survey<'a> {
     shadow: &'a Shadow,
     broker: &'a Broker,
@@ -79,7 +79,7 @@ impl Survey<'_> {
     async fn look(&mut self, kept: &mut Option<Client<OnShard>>) -> Result<(), Problem> {
         let config = &self.shadow.config;
         let client = config.client(kept).await?;
-        // Before version 4 to ask for a topic would make it.
+        // Before Metadata version 4, requesting a topic could auto-create it on the source.
         if !client.speaks(ApiKey::Metadata as i16, 4).await? {
             return Err(Problem::SourceTooOld);
         }
@@ -88,7 +88,7 @@ impl Survey<'_> {
         cluster
             .topics
             .retain(|name, topic| config.topics.matches(name) && !topic.is_internal);
-        // Leaders first: what follows may wait for a broker that has gone.
+        // Publish the leaders first, because the following steps may block on an unreachable broker.
         self.publish_routes(&cluster, self.shadow.board.routes.load().complete_at);
         let image = self.broker.image();
         for topic in image
@@ -153,8 +153,8 @@ impl Survey<'_> {
         });
     }
 
-    /// Deletes a shadow whose topic the source has no more. A list leaves a topic out also when its user has lost
-    /// a right, or its broker is behind: so every broker is asked for the topic by name.
+    /// Deletes a shadow topic if its source topic has been deleted. A topic is also missing from a listing if the user
+    /// has lost permission or the broker's metadata is stale, so every source broker is queried for the topic by name.
     async fn delete_if_gone(
         &self,
         client: &mut Client<OnShard>,
@@ -185,7 +185,7 @@ impl Survey<'_> {
                 Err(problem) => return Err(problem),
             }
         }
-        tracing::warn!(topic = %topic.name, "shadow: the source has deleted the topic, and its copy goes too");
+        tracing::warn!(topic = %topic.name, "shadow: topic was deleted on the source; deleting the local copy");
         Ok(self.broker.delete_shadow(topic.id).await?)
     }
 
@@ -210,7 +210,7 @@ impl Survey<'_> {
             Ok(configs) => self.overrides(configs),
             Err(error) if error.code() == Some(error_code::TOPIC_AUTHORIZATION_FAILED) => {
                 let keeps_all = KEEPS_ALL.map(|(name, value)| (name.to_owned(), value.to_owned()));
-                let note = "its configurations are not copied: this user lacks the right DESCRIBE_CONFIGS on it";
+                let note = "configurations are not copied: the user lacks DESCRIBE_CONFIGS permission on the source topic";
                 (
                     here.map_or(keeps_all.into(), |here| here.overrides.clone()),
                     Some(note.to_owned()),
@@ -241,7 +241,7 @@ impl Survey<'_> {
         Ok(self.broker.follow(source).await?)
     }
 
-    /// What the copy gets of the source's configurations, and a note of what it cannot get.
+    /// Returns the source configurations to apply locally, and a warning that lists the unsupported ones.
     fn overrides(&self, configs: Vec<ConfigEntry>) -> (BTreeMap<String, String>, Option<String>) {
         let counts = |entry: &ConfigEntry| {
             entry.name != SOURCE_CONFIG
@@ -255,7 +255,7 @@ impl Survey<'_> {
         let (overrides, left_out) = self.broker.usable_overrides(&pairs);
         (
             overrides,
-            (!left_out.is_empty()).then(|| format!("not possible here: {}", left_out.join(", "))),
+            (!left_out.is_empty()).then(|| format!("unsupported configurations were not copied: {}", left_out.join(", "))),
         )
     }
 }

@@ -1,4 +1,4 @@
-//! A follower's failures in a row: how long it is left out of fetches, and what the log tells of them.
+//! Retry backoff and log suppression for consecutive fetch errors of one partition.
 
 use std::time::Duration;
 
@@ -6,32 +6,32 @@ use tailwater_shards::Instant;
 
 use crate::problem::Problem;
 
-/// After a problem a partition is left out of fetches, twice as long each time.
+/// The initial and maximum backoff. It doubles with each consecutive error.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
 pub(crate) struct Trouble {
-    /// The latest.
+    /// The most recent error.
     pub(crate) problem: Problem,
-    /// The log is to tell of the problem.
+    /// Whether the error should be logged.
     pub(crate) is_news: bool,
-    /// When the pause ends.
+    /// When the backoff ends.
     pub(crate) until: Instant,
     pause: Duration,
-    /// The log has told of one refusal, which stands for all until a fetch succeeds.
+    /// Whether an error code from the source has been logged. Further ones are suppressed until a fetch succeeds.
     refusal_told: bool,
 }
 
 impl Trouble {
-    /// `before` is the trouble since the last fetch that succeeded.
+    /// Returns the state after another error. `before` is the state since the last successful fetch, if any.
     pub(crate) fn after(before: Option<Self>, problem: Problem, now: Instant) -> Self {
         let before = before.as_ref();
         let pause = before.map_or(PAUSE_MIN, |before| (before.pause * 2).min(PAUSE_MAX));
         let mut refusal_told = before.is_some_and(|before| before.refusal_told);
         let is_news = match problem {
-            // A connection's failure is told once for all its partitions.
+            // The fetcher logs a connection error once for all of its partitions.
             Problem::Source(_) => false,
-            // Leaders move all the time: a refusal is told when the trouble has lasted some seconds.
+            // Leader changes are routine, so log an error code only after it has persisted for several seconds.
             _ if problem.doubts_routes() => {
                 pause == PAUSE_MAX && !std::mem::replace(&mut refusal_told, true)
             }
@@ -46,7 +46,7 @@ impl Trouble {
         }
     }
 
-    /// The next fetch may go at once, and pauses begin short again.
+    /// Allows an immediate fetch and resets the backoff to its minimum.
     pub(crate) fn end_pause(&mut self, now: Instant) {
         (self.pause, self.until) = (PAUSE_MIN, now);
     }
@@ -56,7 +56,7 @@ impl Trouble {
 mod tests {
     use super::*;
 
-    /// After how many failures in a row the log tells of these problems, which take turns.
+    /// Cycles through `problems` and returns the failure counts at which an error is logged.
     fn told_after(problems: &[Problem]) -> Vec<usize> {
         let mut before = None;
         let is_told = |count: &usize| {

@@ -1,7 +1,7 @@
-//! Which batches of an answer may be appended. Plain rules, no I/O.
+//! Validates fetched batches before they are appended. Performs no I/O.
 //!
-//! Kafka's checksum leaves out a batch's offset and epoch. These are held against the batches before and after, the
-//! high watermark and the leader's epoch.
+//! Kafka's batch CRC does not cover the base offset or the leader epoch, so these are checked against the neighbouring
+//! batches, the high watermark and the current leader epoch.
 
 use tailwater_record::{BatchHeader, BatchRange, RecordError, batches, crc_is_valid};
 use tailwater_shards::planted::{self, Planted};
@@ -9,26 +9,28 @@ use tailwater_shards::planted::{self, Planted};
 use crate::follower::{Position, SourceEnds};
 use crate::problem::Problem;
 
-/// What is known before the first batch.
+/// The state against which the next batch is validated.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Expected {
     pub(crate) position: Position,
     pub(crate) source: SourceEnds,
-    /// The copy has no record: its first batch may begin before a log start that lies inside it.
+    /// Whether the local log is empty. The first batch may then start before the log start offset, if it contains that
+    /// offset.
     pub(crate) is_empty: bool,
     pub(crate) may_have_gaps: bool,
 }
 
-/// The first batches that are in their places, and what is wrong with the next one.
+/// Returns the leading batches whose offsets and epochs are valid, and the error of the first invalid one.
 pub(crate) fn placed(records: &[u8], mut expected: Expected) -> (Vec<BatchRange>, Option<Problem>) {
     let mut passed = Vec::new();
-    // The last one that passed does not follow from the one before: it may be the one at fault.
+    // Whether the last accepted batch skipped offsets or changed the epoch. If the next batch is out of sequence,
+    // either of the two may be corrupt.
     let mut leaps = false;
     for batch in batches(records) {
         let offset = expected.position.offset;
         let batch = match batch {
             Ok(batch) => batch,
-            // A source cuts its answer off where it has the bytes that were asked for.
+            // The source may truncate the last batch at the fetch size limit.
             Err(RecordError::Truncated { .. }) if !passed.is_empty() => break,
             Err(RecordError::OldMagic { magic }) => {
                 return (passed, Some(Problem::OldFormat { offset, magic }));
@@ -55,7 +57,7 @@ pub(crate) fn placed(records: &[u8], mut expected: Expected) -> (Vec<BatchRange>
     (passed, None)
 }
 
-/// Whether compaction has been at these batches, which follow the offset `from`.
+/// Returns whether compaction has removed records between offset `from` and the end of `batches`.
 pub(crate) fn are_cleaned(batches: &[BatchRange], from: i64) -> bool {
     let records: i64 = batches
         .iter()
@@ -66,7 +68,7 @@ pub(crate) fn are_cleaned(batches: &[BatchRange], from: i64) -> bool {
         .is_some_and(|last| records < last.header.next_offset() - from)
 }
 
-/// Refuses a batch whose checksum is wrong.
+/// Rejects a batch with an invalid CRC.
 pub(crate) fn check_sum(header: &BatchHeader, batch: &[u8]) -> Result<(), Problem> {
     if planted::is(Planted::DamagedBatchCopied) {
         return Ok(());
@@ -75,7 +77,7 @@ pub(crate) fn check_sum(header: &BatchHeader, batch: &[u8]) -> Result<(), Proble
         true => Ok(()),
         false => Err(Problem::Damaged {
             offset: header.base_offset,
-            what: "its checksum is wrong".to_owned(),
+            what: "checksum mismatch".to_owned(),
         }),
     }
 }
@@ -93,13 +95,14 @@ impl Expected {
             && offset >= 0
             && header.next_offset() > end;
         let what = if (offset < end && !holds_start) || header.last_offset_delta < 0 {
-            format!("the one before ends at {end}")
+            format!("the previous batch ends at offset {end}")
         } else if offset > end && header.next_offset() > self.source.high_watermark {
-            // Only after a gap: Kafka tells the high watermark of before its read, which may have gone further.
-            "it passes the high watermark".to_owned()
+            // Checked only after a gap: Kafka samples the high watermark before the read, which may return later
+            // records.
+            "it extends past the high watermark".to_owned()
         } else if epoch < last_epoch || (0..epoch).contains(&leader.epoch) {
             format!(
-                "its epoch is {epoch}, after {last_epoch} and from a leader of {}",
+                "batch epoch {epoch}, previous epoch {last_epoch}, leader epoch {}",
                 leader.epoch
             )
         } else if offset > end && !self.may_have_gaps {
@@ -136,7 +139,7 @@ mod tests {
         may_have_gaps: true,
     };
 
-    /// Batches of two records, each at an offset and of an epoch.
+    /// Builds two-record batches with the given base offsets and leader epochs.
     fn records(places: &[(i64, i32)]) -> Vec<u8> {
         let record = || NewRecord {
             timestamp: 1,

@@ -1,11 +1,11 @@
-//! One machine: the transactional ids of one partition of `__transaction_state`.
+//! The state machine for the transactional IDs of one `__transaction_state` partition.
 //!
-//! Invariants: what it answers follows from records that it has given out; while a transaction ends, nothing of
-//! its transactional id changes but that it has ended.
+//! Invariants: every reply follows from records that have already been emitted. While a transaction's markers are being
+//! written, the only possible change to its transactional ID is the completion of that transaction.
 //!
-//! Bounds: of one id [`HELD_MAX`] requests are held, for [`HOLD_MAX`]; others are told that transactions are
-//! concurrent, and their clients ask again. The number of ids is bounded by memory, and each is forgotten when it
-//! was not used for `transactional.id.expiration.ms`.
+//! Limits: at most [`HELD_MAX`] requests per transactional ID are deferred, for at most [`HOLD_MAX`]. Others fail with
+//! `CONCURRENT_TRANSACTIONS`, and their clients retry. The number of IDs is limited by memory, and an ID expires when
+//! it has been unused for `transactional.id.expiration.ms`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -24,37 +24,38 @@ use crate::request::{
 
 mod machine;
 
-/// Requests of one id that wait for the end of its transaction; one more gets CONCURRENT_TRANSACTIONS.
+/// The maximum number of requests per transactional ID that wait for its transaction to complete. Further requests fail
+/// with `CONCURRENT_TRANSACTIONS`.
 pub const HELD_MAX: usize = 64;
-/// How long they wait.
+/// The maximum time that a request waits for the previous transaction to complete.
 pub const HOLD_MAX: Duration = Duration::from_secs(5);
 
-/// One step looks at no more transactional ids, where it is about all of them: the rest is due at once.
+/// The maximum number of transactional IDs that one step of a full scan visits. The next step is scheduled immediately.
 const LOOKED_A_STEP_MAX: usize = 1_000;
 
-/// What one step comes to.
+/// The result of one state machine step.
 pub(crate) type Outcome = tailwater_coordinator::Outcome<Reply, EndTransaction>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Timer {
-    /// A transaction has been open for as long as it may.
+    /// An open transaction has reached its timeout.
     Timeout(Arc<str>),
-    /// Who is held has waited long enough.
+    /// Deferred requests have reached their maximum wait.
     Hold(Arc<str>),
-    /// Transactional ids may have expired.
+    /// The periodic check for expired transactional IDs is due.
     Expiry,
 }
 
-/// A transactional id.
+/// The in-memory state of one transactional ID.
 #[derive(Debug)]
 pub(crate) struct Entry {
     pub(crate) metadata: Metadata,
-    /// The number of its transaction.
+    /// The guard value that identifies the current transaction.
     token: u64,
-    /// Behind the last record in the log that has added partitions to it.
+    /// The log offset after the last record that added partitions to the transaction.
     recorded: i64,
     timeout: Option<TimerId>,
-    /// Requests that go on when the transaction has ended.
+    /// Deferred requests, which resume when the transaction completes.
     held: Vec<(ReplyTo, Request)>,
     hold: Option<TimerId>,
 }
@@ -72,7 +73,7 @@ impl Entry {
     }
 }
 
-/// How far steps have come that go through all transactional ids.
+/// The progress of an incremental scan over all transactional IDs.
 #[derive(Debug, Default, PartialEq, Eq)]
 enum Looked {
     #[default]
@@ -81,31 +82,31 @@ enum Looked {
     All,
 }
 
-/// A transaction coordinator's state.
+/// The transaction coordinator's state machine for one `__transaction_state` partition.
 #[derive(Debug)]
 pub struct Transactions {
     pub(crate) config: Arc<TransactionConfig>,
     pub(crate) ids: BTreeMap<Arc<str>, Entry>,
     timers: Timers<Timer>,
-    /// Those whose ends are to be carried out when this machine is loaded.
+    /// Transactional IDs whose markers must be written once loading finishes.
     ending: Vec<Arc<str>>,
-    /// Those of whom requests are held.
+    /// Transactional IDs that have deferred requests.
     holding: BTreeSet<Arc<str>>,
     expiry: Option<TimerId>,
-    /// The last id that was looked at, while not all have been.
+    /// The position of the current scan over all transactional IDs.
     looked: Looked,
     last_token: u64,
     bytes: u64,
 }
 
-/// What a transactional id takes, about.
+/// Returns the estimated memory usage of a transactional ID in bytes.
 pub(crate) fn bytes_of(id: &str, metadata: &Metadata) -> u64 {
     let partitions = metadata.partitions.iter();
     let partitions = partitions.map(|(topic, own)| topic.len() + 128 + 48 * own.len());
     (640 + 2 * id.len() + partitions.sum::<usize>()) as u64
 }
 
-/// Whose producer may go on with the transaction of that id.
+/// Checks that the producer ID and epoch are the current ones for a transactional ID.
 pub(crate) fn check_producer(
     metadata: &Metadata,
     producer_id: i64,
@@ -121,7 +122,7 @@ pub(crate) fn check_producer(
 }
 
 impl Transactions {
-    /// Changes a transactional id, counts what it takes then, and records it.
+    /// Modifies a transactional ID's metadata, updates the memory accounting and emits a record.
     pub(crate) fn change<R>(
         &mut self,
         outcome: &mut Outcome,
@@ -136,7 +137,7 @@ impl Transactions {
         Some(result)
     }
 
-    /// Puts a transactional id in.
+    /// Inserts or replaces a transactional ID.
     pub(crate) fn insert(&mut self, id: &Arc<str>, entry: Entry) {
         self.bytes += bytes_of(id, &entry.metadata);
         if let Some(old) = self.ids.insert(id.clone(), entry) {
@@ -153,7 +154,7 @@ impl Transactions {
         }
     }
 
-    /// Handles a request, or holds it until the transaction of its id has ended.
+    /// Handles a request, or defers it while the markers of its transactional ID are being written.
     pub(crate) fn ask(
         &mut self,
         outcome: &mut Outcome,
@@ -182,7 +183,7 @@ impl Transactions {
         let reply = match &request {
             Request::Init(init) => match self.init(outcome, moment, init) {
                 Some(result) => Reply::Initialised(result),
-                // A transaction is open: it is being aborted now.
+                // The open transaction is now being aborted, so the request must wait.
                 None => {
                     let id = init.id.clone();
                     return self.ask_again(outcome, moment, &id, to, request);
@@ -191,12 +192,12 @@ impl Transactions {
             Request::Add(add) => Reply::Added(self.add(outcome, moment, add)),
             Request::Verify(add) => Reply::Added(self.verify(add)),
             Request::End(end) => Reply::Ended(self.end(outcome, moment, end)),
-            Request::Describe(_) | Request::List(_) => unreachable!("answered above"),
+            Request::Describe(_) | Request::List(_) => unreachable!("read-only requests are handled above"),
         };
         outcome.replies.push((to, reply));
     }
 
-    /// Goes on with a request that has ended a transaction first.
+    /// Resubmits a request that had to abort the open transaction first.
     fn ask_again(
         &mut self,
         outcome: &mut Outcome,
@@ -208,7 +209,7 @@ impl Transactions {
         let entry = self.ids.get(id);
         assert!(
             entry.is_some_and(|entry| entry.metadata.state != State::Ongoing),
-            "an open transaction is ended once"
+            "the open transaction must be aborted before the request is resubmitted"
         );
         self.ask(outcome, moment, to, request);
     }
@@ -236,7 +237,7 @@ impl Transactions {
         }
     }
 
-    /// Takes those that are held, in their order.
+    /// Removes and returns the deferred requests of a transactional ID, in arrival order.
     fn release(&mut self, id: &str) -> Vec<(ReplyTo, Request)> {
         self.holding.remove(id);
         let Some(entry) = self.ids.get_mut(id) else {
@@ -268,7 +269,7 @@ impl Transactions {
                 bytes_of(&add.id, &entry.metadata),
                 bytes_of(&add.id, &grown),
             );
-            // Its record has to fit the log.
+            // The transaction's record must fit in one batch.
             if after > self.config.batch_bytes_max {
                 return Err(TransactionError::LimitReached);
             }
@@ -292,7 +293,7 @@ impl Transactions {
         })
     }
 
-    /// A transaction has begun: it gets a number, and a time by which it has to end.
+    /// Assigns a guard value to a new transaction and starts its timeout.
     fn begin(&mut self, moment: &Moment, id: &Arc<str>) {
         let token = self.next_token(moment);
         if let Some(entry) = self.ids.get_mut(id) {
@@ -306,7 +307,7 @@ impl Transactions {
         }
     }
 
-    /// Numbers rise over the machines that one partition has in the life of a process.
+    /// Returns a new transaction guard value. Values increase across reloads of a partition within one process.
     pub(crate) fn next_token(&mut self, moment: &Moment) -> u64 {
         let now = u64::try_from(moment.now.as_nanos()).unwrap_or(u64::MAX);
         self.last_token = now.max(self.last_token + 1);
@@ -327,7 +328,8 @@ impl Transactions {
         })
     }
 
-    /// Records a decision and has it carried out. `next_id` is the producer's id afterwards, -1 for the same.
+    /// Records the decision to commit or abort, and requests the markers. `next_id` is the producer ID to use
+    /// afterwards, or -1 to keep the current one.
     pub(crate) fn decide(
         &mut self,
         outcome: &mut Outcome,
@@ -355,7 +357,7 @@ impl Transactions {
         }
     }
 
-    /// What is to be done for a transaction that ends.
+    /// Returns the markers to write, if the transaction is in a prepare state.
     fn work_of(&self, id: &Arc<str>) -> Option<EndTransaction> {
         let entry = self.ids.get(id)?;
         let metadata = &entry.metadata;
@@ -370,7 +372,7 @@ impl Transactions {
         })
     }
 
-    /// All partitions of a transaction know how it has ended.
+    /// Completes a transaction after its markers have been written to all partitions, and resumes deferred requests.
     pub fn ended(&mut self, moment: &Moment, id: &Arc<str>, token: u64) -> Outcome {
         let mut outcome = Outcome::default();
         let is_own = |entry: &Entry| entry.token == token && entry.metadata.state.is_ending();
@@ -420,7 +422,7 @@ impl Transactions {
             .collect()
     }
 
-    /// The next ids for a step that goes through all, and how far it has come then.
+    /// Returns the next slice of transactional IDs in a full scan, and the scan position after it.
     fn look_on(&self) -> (Vec<Arc<str>>, Looked) {
         let from = match &self.looked {
             Looked::Upto(id) => Bound::Excluded(&**id),
@@ -443,7 +445,7 @@ impl Transactions {
         self.expiry = Some(self.timers.set(moment.now + after, Timer::Expiry));
     }
 
-    /// Forgets transactional ids that nobody has used for long.
+    /// Removes transactional IDs that have been unused for longer than the expiration time.
     fn expire(&mut self, outcome: &mut Outcome, moment: &Moment) {
         let until_ms = moment.wall_ms.saturating_sub(self.config.expiration_ms);
         let is_expired = |metadata: &Metadata| {
@@ -471,7 +473,7 @@ impl Transactions {
     }
 }
 
-/// What one is told that cannot be held any longer.
+/// Builds the `CONCURRENT_TRANSACTIONS` reply for a request that cannot be deferred any longer.
 fn refused(request: &Request) -> Reply {
     let error = TransactionError::ConcurrentTransactions;
     match request {

@@ -1,15 +1,15 @@
-//! EndTxn: how a transaction ends, and what is told of a request that comes once more.
+//! EndTxn handling, including the detection of retries.
 //!
-//! For clients of `transaction.version` 2 the epoch rises with each end, so an epoch that is one too low is a
-//! request that comes once more:
+//! With `transaction.version` 2, every commit or abort bumps the producer epoch, so a request whose epoch is one too
+//! low is a retry:
 //!
-//! | state | abort, again | abort | commit, again | commit |
+//! | state | retried abort | abort | retried commit | commit |
 //! |---|---|---|---|---|
-//! | Empty | fenced | the epoch rises | fenced | invalid |
-//! | CompleteAbort | answered again | the epoch rises | invalid | invalid |
-//! | CompleteCommit | invalid | the epoch rises | answered again | invalid |
+//! | Empty | fenced | epoch bump | fenced | invalid |
+//! | CompleteAbort | success | epoch bump | invalid | invalid |
+//! | CompleteCommit | invalid | epoch bump | success | invalid |
 //!
-//! For others an end of what has ended the same way is taken for one that comes once more.
+//! With older versions, a request is a retry if the last transaction completed with the same result.
 
 use tailwater_coordinator::Moment;
 
@@ -18,7 +18,7 @@ use crate::error::TransactionError;
 use crate::metadata::{EPOCH_RISES_FROM, Metadata, NONE, State};
 use crate::request::EndRequest;
 
-/// Clients that keep their producer id and epoch are told none.
+/// The producer ID and epoch returned to clients below `transaction.version` 2, which keep their current ones.
 const KEPT: (i64, i16) = (-1, NONE);
 
 impl Transactions {
@@ -61,7 +61,7 @@ impl Transactions {
     }
 }
 
-/// Whether a transaction has ended that way already; an error where it cannot.
+/// Returns whether an EndTxn below `transaction.version` 2 is a retry, or an error if the state does not allow it.
 fn is_repeated_without_epoch(state: State, commits: bool) -> Result<bool, TransactionError> {
     match (state, commits) {
         (State::Ongoing, _) => Ok(false),
@@ -70,7 +70,7 @@ fn is_repeated_without_epoch(state: State, commits: bool) -> Result<bool, Transa
     }
 }
 
-/// The same by the table of the module.
+/// Returns whether an EndTxn with `transaction.version` 2 is a retry, following the table in the module documentation.
 fn is_repeated(metadata: &Metadata, end: &EndRequest) -> Result<bool, TransactionError> {
     let has_ended = matches!(metadata.state, State::CompleteAbort | State::CompleteCommit);
     let is_of_last_id =

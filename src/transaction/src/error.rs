@@ -1,61 +1,61 @@
-//! What the coordinator refuses, with Kafka's codes.
+//! Transaction coordinator errors and their Kafka error codes.
 
 use tailwater_coordinator::{NoRoom, Trouble};
 use thiserror::Error;
 
-/// A refusal.
+/// An error returned by the transaction coordinator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum TransactionError {
-    /// The machine's log is being read.
+    /// The coordinator is still loading its log.
     #[error("The coordinator is loading and hence can't process requests.")]
     CoordinatorLoadInProgress,
-    /// Nothing can be written now.
+    /// The coordinator's log cannot be written now.
     #[error("The coordinator is not available.")]
     CoordinatorNotAvailable,
-    /// The transactional id belongs to another coordinator.
+    /// The transactional ID belongs to another coordinator.
     #[error("This is not the correct coordinator.")]
     NotCoordinator,
-    /// The request contradicts itself.
+    /// The request has an empty transactional ID.
     #[error("The transactional id is empty.")]
     InvalidRequest,
-    /// Another producer has the transactional id, or nobody.
+    /// The transactional ID is unknown or assigned to another producer ID.
     #[error(
         "The producer attempted to use a producer id which is not currently assigned to its transactional id."
     )]
     InvalidProducerIdMapping,
-    /// A newer producer with the same transactional id has come.
+    /// A newer producer has registered with the same transactional ID.
     #[error(
         "There is a newer producer with the same transactionalId which fences the current one."
     )]
     ProducerFenced,
-    /// The last transaction has not ended everywhere.
+    /// The markers of the previous transaction are still being written.
     #[error(
         "The producer attempted to update a transaction while another concurrent operation on the same transaction was ongoing."
     )]
     ConcurrentTransactions,
-    /// The transaction is not where this can be done with it.
+    /// The operation is not allowed in the transaction's current state.
     #[error("The producer attempted a transactional operation in an invalid state.")]
     InvalidTxnState,
-    /// The timeout is 0, less, or more than `transaction.max.timeout.ms`.
+    /// The timeout is not positive, or exceeds `transaction.max.timeout.ms`.
     #[error(
         "The transaction timeout is larger than the maximum value allowed by the broker (as configured by transaction.max.timeout.ms)."
     )]
     InvalidTransactionTimeout,
-    /// The transactional id was never used, or has expired.
+    /// The transactional ID was never used, or has expired.
     #[error("The transactionalId could not be found.")]
     TransactionalIdNotFound,
-    /// The partition does not belong to the transaction: it can only be aborted.
+    /// The partition is not part of the transaction, so the transaction must be aborted.
     #[error(
         "The server encountered an error with the transaction. The client can abort the transaction to continue using this transactional ID."
     )]
     TransactionAbortable,
-    /// The coordinator has as many transactional ids as its memory may hold.
-    #[error("The coordinator has as many transactional ids as its memory may hold.")]
+    /// A memory or size limit of the coordinator has been reached.
+    #[error("The transaction coordinator has reached its memory limit.")]
     LimitReached,
 }
 
 impl TransactionError {
-    /// Kafka's error code.
+    /// Returns the Kafka error code.
     pub const fn code(self) -> i16 {
         match self {
             Self::CoordinatorLoadInProgress => 14,

@@ -1,4 +1,4 @@
-//! InitProducerId: a producer takes over a transactional id, or recovers with it.
+//! InitProducerId handling: a producer takes over a transactional ID, or bumps its epoch to recover from an error.
 
 use tailwater_coordinator::Moment;
 
@@ -8,8 +8,8 @@ use crate::metadata::{Metadata, NONE, OWN_VERSION, State};
 use crate::request::Init;
 
 impl Transactions {
-    /// The producer id and epoch to go on with. `None`: a transaction was open, and is being aborted; then the same
-    /// is to be asked again.
+    /// Returns the producer ID and epoch to use. Returns `None` if an open transaction is being aborted first; the
+    /// request must then be resubmitted.
     pub(crate) fn init(
         &mut self,
         outcome: &mut Outcome,
@@ -65,8 +65,8 @@ impl Transactions {
     }
 }
 
-/// Whether a producer that recovers is the one that has the id: or it had it, and its request comes once more
-/// after its epochs were used up.
+/// Returns whether a recovering producer owns the transactional ID. The previous producer ID is accepted for a retry
+/// after epoch exhaustion.
 fn is_of(metadata: &Metadata, expected: Option<(i64, i16)>) -> bool {
     expected.is_none_or(|(producer_id, epoch)| {
         producer_id == metadata.producer_id
@@ -74,7 +74,7 @@ fn is_of(metadata: &Metadata, expected: Option<(i64, i16)>) -> bool {
     })
 }
 
-/// The next producer id, with the epoch before and the next one.
+/// Returns the next producer ID with the previous and the new epoch.
 fn following(metadata: &Metadata, init: &Init) -> Result<(i64, (i16, i16)), TransactionError> {
     let (producer_id, epoch, last_epoch) =
         (metadata.producer_id, metadata.epoch, metadata.last_epoch);
@@ -87,7 +87,7 @@ fn following(metadata: &Metadata, init: &Init) -> Result<(i64, (i16, i16)), Tran
     match expected {
         None => Ok((producer_id, (NONE, epoch + 1))),
         Some(expected) if expected == epoch => Ok((producer_id, (epoch, epoch + 1))),
-        // The same request once more, whose answer was lost.
+        // A retry of a request whose response was lost.
         Some(expected) if expected == last_epoch => Ok((producer_id, (last_epoch, epoch))),
         Some(_) => Err(TransactionError::ProducerFenced),
     }

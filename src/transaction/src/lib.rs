@@ -1,14 +1,12 @@
-//! The transaction coordinator: transactional ids, their producers and what their transactions touch, as a
-//! plain state machine.
+//! The transaction coordinator: a deterministic state machine that tracks transactional IDs, their producers and the
+//! partitions of their transactions.
 //!
-//! It decides, and has others carry out what it has decided: [`Transactions`] answers an end as soon as the
-//! decision is in its log, and gives out as work ([`EndTransaction`]) that each partition is told. Until that
-//! is done everything else about the transactional id is held, for a while, and then goes on by itself: a
-//! client need not ask again.
+//! [`Transactions`] responds to EndTxn as soon as the decision is in its log, and delegates writing the markers to the
+//! broker ([`EndTransaction`]). Until the markers are written, other requests for the transactional ID are deferred for
+//! a limited time and then resume automatically, so clients do not need to retry.
 //!
-//! Records are Kafka's own, of `__transaction_state`, so that Kafka's tools read them. Sources: KIP-98
-//! (transactions), KIP-360 (producers that recover), KIP-890 (`transaction.version` 2: the epoch rises with each
-//! end).
+//! Records use Kafka's `__transaction_state` format, so Kafka's tools can read them. Sources: KIP-98 (transactions),
+//! KIP-360 (producer recovery), KIP-890 (`transaction.version` 2: an epoch bump with every commit or abort).
 
 mod coordinator;
 mod end;

@@ -1,31 +1,30 @@
-//! What is kept of a transactional id, and the steps that its transactions take. Each is one of Kafka's
-//! `TransactionMetadata`.
+//! The metadata of a transactional ID and its state transitions, which match those of Kafka's `TransactionMetadata`.
 
 use crate::request::{AddPartitions, Partitions};
 
-/// No producer id, or no epoch.
+/// The sentinel for an absent producer ID or epoch.
 pub(crate) const NONE: i16 = -1;
 
-/// From this version of transactions on the epoch rises with each end (KIP-890).
+/// The first `transaction.version` in which every commit or abort bumps the producer epoch (KIP-890).
 pub(crate) const EPOCH_RISES_FROM: i16 = 2;
 
-/// The version of what the coordinator does by itself.
+/// The `transaction.version` used for aborts that the coordinator initiates.
 pub(crate) const OWN_VERSION: i16 = 2;
 
-/// Where a transaction is.
+/// The state of a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum State {
-    /// There was none with this producer.
+    /// The current producer has not started a transaction.
     Empty,
-    /// It is open.
+    /// The transaction is open.
     Ongoing,
-    /// It commits: its partitions are being told.
+    /// Commit markers are being written.
     PrepareCommit,
-    /// It is aborted: its partitions are being told.
+    /// Abort markers are being written.
     PrepareAbort,
-    /// It has committed.
+    /// The transaction has committed.
     CompleteCommit,
-    /// It was aborted.
+    /// The transaction was aborted.
     CompleteAbort,
 }
 
@@ -39,7 +38,7 @@ impl State {
         State::CompleteAbort,
     ];
 
-    /// Kafka's name.
+    /// Returns Kafka's name for the state.
     pub const fn name(self) -> &'static str {
         match self {
             State::Empty => "Empty",
@@ -51,12 +50,12 @@ impl State {
         }
     }
 
-    /// The state of that name.
+    /// Parses Kafka's name for a state.
     pub fn from_name(name: &str) -> Option<State> {
         State::ALL.into_iter().find(|state| state.name() == name)
     }
 
-    /// Its number in records.
+    /// Returns the state's code in log records.
     pub(crate) fn code(self) -> i8 {
         self as i8
     }
@@ -65,35 +64,35 @@ impl State {
         State::ALL.into_iter().find(|state| state.code() == code)
     }
 
-    /// Whether its partitions are being told how it ends.
+    /// Returns whether the transaction's markers are being written.
     pub(crate) fn is_ending(self) -> bool {
         matches!(self, State::PrepareCommit | State::PrepareAbort)
     }
 }
 
-/// See the module.
+/// The metadata of one transactional ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Metadata {
     pub(crate) producer_id: i64,
-    /// The producer id before the last step.
+    /// The producer ID before the last transition.
     pub(crate) previous_id: i64,
-    /// The producer id to go on with when the transaction has ended; -1: the same.
+    /// The producer ID to use once the transaction completes, or -1 to keep the current one.
     pub(crate) next_id: i64,
     pub(crate) epoch: i16,
-    /// The epoch before, to know a request that comes once more; not in records.
+    /// The previous epoch, used to recognize retries. Not persisted.
     pub(crate) last_epoch: i16,
     pub(crate) timeout_ms: i32,
     pub(crate) state: State,
     pub(crate) partitions: Partitions,
-    /// -1: no transaction has begun.
+    /// The transaction's start time in Unix milliseconds, or -1 if none has started.
     pub(crate) started_ms: i64,
     pub(crate) updated_ms: i64,
-    /// The `transaction.version` of the client that made the last step.
+    /// The `transaction.version` of the client that caused the last transition.
     pub(crate) version: i16,
 }
 
 impl Metadata {
-    /// Of a transactional id that nobody has used.
+    /// Creates the metadata of a new transactional ID.
     pub(crate) fn new(producer_id: i64, timeout_ms: i32) -> Self {
         Self {
             producer_id,
@@ -110,12 +109,13 @@ impl Metadata {
         }
     }
 
-    /// The last epoch but one is the last that a producer gets: the coordinator can always fence it.
+    /// Returns whether `epoch` cannot be bumped for a producer. The maximum epoch is reserved so that the coordinator
+    /// can always fence the producer.
     pub(crate) fn is_exhausted(epoch: i16) -> bool {
         epoch >= i16::MAX - 1
     }
 
-    /// Begins anew for a producer: no transaction, and that id and epoch.
+    /// Resets the metadata for a producer, with no open transaction. `epoch` is the previous and the new epoch.
     pub(crate) fn begin(&mut self, producer_id: i64, epoch: (i16, i16), timeout_ms: i32, now: i64) {
         self.previous_id = self.producer_id;
         self.producer_id = producer_id;
@@ -127,12 +127,12 @@ impl Metadata {
         self.updated_ms = now;
     }
 
-    /// Whether all of these partitions belong to the open transaction.
+    /// Returns whether all of `wanted` are part of the open transaction.
     pub(crate) fn has(&self, wanted: &Partitions) -> bool {
         self.state == State::Ongoing && self.missing(wanted).is_empty()
     }
 
-    /// Those that do not belong to the transaction.
+    /// Returns the partitions of `wanted` that are not part of the open transaction.
     pub(crate) fn missing(&self, wanted: &Partitions) -> Partitions {
         let mut missing = Partitions::new();
         for (topic, partitions) in wanted {
@@ -148,7 +148,7 @@ impl Metadata {
         missing
     }
 
-    /// Adds partitions to the open transaction, or begins one.
+    /// Adds partitions to the open transaction, starting one if necessary.
     pub(crate) fn add(&mut self, add: &AddPartitions, now_ms: i64) {
         if self.state != State::Ongoing {
             self.started_ms = now_ms;
@@ -163,14 +163,15 @@ impl Metadata {
         }
     }
 
-    /// Decides how the transaction ends. `next_id` is that of the producer afterwards, -1 for the same.
+    /// Moves to `PrepareCommit` or `PrepareAbort`. `next_id` is the producer ID to use afterwards, or -1 to keep the
+    /// current one.
     pub(crate) fn decide(&mut self, commits: bool, version: i16, next_id: i64, now_ms: i64) {
         if version >= EPOCH_RISES_FROM {
             self.last_epoch = self.epoch;
             self.epoch = self.epoch.saturating_add(1);
         }
         if self.state != State::Ongoing {
-            // It may be aborted before anything belongs to it.
+            // A transaction can be aborted before any partition was added.
             self.started_ms = now_ms;
         }
         self.previous_id = self.producer_id;
@@ -183,7 +184,7 @@ impl Metadata {
         self.version = version;
     }
 
-    /// The producer id and epoch that the client goes on with after the decision.
+    /// Returns the producer ID and epoch that the client uses after the commit or abort.
     pub(crate) fn following(&self) -> (i64, i16) {
         if self.next_id >= 0 {
             (self.next_id, 0)
@@ -192,7 +193,7 @@ impl Metadata {
         }
     }
 
-    /// All partitions know how it has ended.
+    /// Completes the transaction after all markers have been written.
     pub(crate) fn complete(&mut self, now_ms: i64) {
         let (producer_id, epoch) = self.following();
         self.previous_id = self.producer_id;

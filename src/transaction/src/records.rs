@@ -1,4 +1,4 @@
-//! The records of `__transaction_state`, in Kafka's own format: version 1 is written, both are read.
+//! The records of `__transaction_state`, in Kafka's format. Value version 1 is written; versions 0 and 1 are read.
 //!
 //! Source: the message definitions of Kafka's transaction coordinator.
 
@@ -13,7 +13,7 @@ use crate::request::Partitions;
 const KEY_VERSION: i16 = 0;
 const VALUE_VERSION: i16 = 1;
 
-/// Tags of what a value has besides.
+/// The tags of the value's tagged fields.
 const PREVIOUS_ID: u32 = 0;
 const NEXT_ID: u32 = 1;
 const CLIENT_VERSION: u32 = 2;
@@ -24,7 +24,7 @@ fn key(id: &str) -> Bytes {
     writer.finish()
 }
 
-/// Takes a transactional id away.
+/// Builds the tombstone for a transactional ID.
 pub(crate) fn tombstone(id: &str) -> Record {
     Record {
         key: key(id),
@@ -32,7 +32,7 @@ pub(crate) fn tombstone(id: &str) -> Record {
     }
 }
 
-/// What is kept of a transactional id.
+/// Encodes the metadata of a transactional ID as a record.
 pub(crate) fn record(id: &str, metadata: &Metadata) -> Record {
     let mut w = Writer::new(VALUE_VERSION);
     w.i64(metadata.producer_id);
@@ -72,7 +72,7 @@ pub(crate) fn record(id: &str, metadata: &Metadata) -> Record {
     }
 }
 
-/// The transactional id of a key; none is of a kind not known here.
+/// Decodes the transactional ID from a key. Returns `None` for an unknown record type.
 pub(crate) fn id_of(key: &[u8]) -> Result<Option<Arc<str>>, RecordError> {
     let mut reader = Reader::new(key);
     match reader.i16()? {
@@ -90,7 +90,7 @@ pub(crate) fn decode(value: &[u8]) -> Result<Metadata, RecordError> {
     }
     let (producer_id, epoch, timeout_ms) = (r.i64()?, r.i16()?, r.i32()?);
     let state = State::from_code(r.i8()?);
-    let state = state.ok_or(RecordError::Malformed { what: "a state" })?;
+    let state = state.ok_or(RecordError::Malformed { what: "transaction state" })?;
     let mut metadata = Metadata {
         epoch,
         state,
@@ -115,7 +115,7 @@ pub(crate) fn decode(value: &[u8]) -> Result<Metadata, RecordError> {
 fn partitions(r: &mut Reader<'_>, version: i16) -> Result<Partitions, RecordError> {
     let mut partitions = Partitions::new();
     let topics = match version {
-        // Null counts as none.
+        // A null array is treated as empty.
         0 => usize::try_from(r.i32()?).unwrap_or(0),
         _ => r.compact_count()?,
     };

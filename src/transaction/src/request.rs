@@ -1,4 +1,4 @@
-//! What the coordinator is asked, and what it answers and has done.
+//! Requests, replies and configuration of the transaction coordinator.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use crate::metadata::State;
 /// Partitions by topic.
 pub type Partitions = BTreeMap<Arc<str>, BTreeSet<i32>>;
 
-/// What coordinators live by.
+/// The transaction coordinator's configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TransactionConfig {
     /// `transaction.max.timeout.ms`.
@@ -18,9 +18,9 @@ pub struct TransactionConfig {
     pub expiration_ms: i64,
     /// `transaction.remove.expired.transaction.cleanup.interval.ms`.
     pub expiration_check_ms: i32,
-    /// The most bytes that the records of a request may have.
+    /// The maximum size in bytes of the records written for one request.
     pub batch_bytes_max: u64,
-    /// A snapshot is made of no fewer bytes of records than this.
+    /// The minimum number of bytes written to the log between two snapshots.
     pub snapshot_bytes_min: u64,
 }
 
@@ -29,15 +29,15 @@ pub struct TransactionConfig {
 pub enum Request {
     /// InitProducerId.
     Init(Init),
-    /// AddPartitionsToTxn, AddOffsetsToTxn, and a produce or an offset commit that adds its partitions itself.
+    /// AddPartitionsToTxn, AddOffsetsToTxn, or a produce or offset commit that adds its partitions implicitly.
     Add(AddPartitions),
-    /// The same, of partitions that have to be in the transaction already.
+    /// Verifies that partitions are already part of the transaction (KIP-890).
     Verify(AddPartitions),
     /// EndTxn.
     End(EndRequest),
-    /// DescribeTransactions, of one id.
+    /// DescribeTransactions for one transactional ID.
     Describe(Arc<str>),
-    /// ListTransactions, over all ids of the machine.
+    /// ListTransactions over all transactional IDs of this coordinator partition.
     List(Filters),
 }
 
@@ -46,22 +46,22 @@ pub enum Request {
 pub struct Init {
     /// The transactional id.
     pub id: Arc<str>,
-    /// For how long a transaction may be open, in ms.
+    /// The transaction timeout in milliseconds.
     pub timeout_ms: i32,
-    /// The producer id and epoch that a producer recovers with (KIP-360).
+    /// The current producer ID and epoch of a producer that is recovering from an error (KIP-360).
     pub expected: Option<(i64, i16)>,
-    /// A producer id that nobody has had.
+    /// An unused producer ID, in case a new one is needed.
     pub fresh: i64,
 }
 
-/// Partitions for a producer's transaction.
+/// A request to add partitions to a transaction, or to verify them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AddPartitions {
     /// The transactional id.
     pub id: Arc<str>,
-    /// The producer's id.
+    /// The producer ID.
     pub producer_id: i64,
-    /// Its epoch.
+    /// The producer epoch.
     pub epoch: i16,
     /// The client's `transaction.version`.
     pub version: i16,
@@ -74,98 +74,99 @@ pub struct AddPartitions {
 pub struct EndRequest {
     /// The transactional id.
     pub id: Arc<str>,
-    /// The producer's id.
+    /// The producer ID.
     pub producer_id: i64,
-    /// Its epoch.
+    /// The producer epoch.
     pub epoch: i16,
     /// The client's `transaction.version`.
     pub version: i16,
-    /// Whether it commits.
+    /// `true` to commit, `false` to abort.
     pub commits: bool,
-    /// A producer id that nobody has had, for when the epochs of this one are used up.
+    /// An unused producer ID, in case the epochs of the current one are exhausted.
     pub fresh: i64,
 }
 
-/// ListTransactions: filters, where empty means all.
+/// The filters of ListTransactions. An empty filter matches everything.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Filters {
-    /// In one of these states.
+    /// The transaction states to match.
     pub states: Vec<State>,
-    /// Of one of these producer ids.
+    /// The producer IDs to match.
     pub producer_ids: Arc<BTreeSet<i64>>,
-    /// Begun longer ago than this, in ms.
+    /// Matches transactions that started more than this many milliseconds ago.
     pub longer_than_ms: Option<i64>,
 }
 
 /// The reply to a [`Request`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
-    /// To `Init`: the producer id and epoch.
+    /// The reply to `Init`: the producer ID and epoch.
     Initialised(Result<(i64, i16), TransactionError>),
-    /// To `Add` and `Verify`.
+    /// The reply to `Add` and `Verify`.
     Added(Result<Added, TransactionError>),
-    /// To `End`: the producer id and epoch to go on with; -1 for clients that keep theirs.
+    /// The reply to `End`: the producer ID and epoch to use next, or -1 for clients that keep theirs.
     Ended(Result<(i64, i16), TransactionError>),
-    /// To `Describe`.
+    /// The reply to `Describe`.
     Described(Result<Described, TransactionError>),
-    /// To `List`.
+    /// The reply to `List`.
     Listed(Vec<Listed>),
 }
 
-/// Partitions that belong to a transaction.
+/// The result of adding partitions to a transaction, or of verifying them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Added {
-    /// The transaction's number. What it writes carries it, so that a partition knows what comes too late.
+    /// The guard value that identifies the transaction. Its writes carry the value, so that a partition can reject
+    /// those that arrive after the marker.
     pub token: u64,
-    /// Those of `Verify` that do not belong to it.
+    /// For `Verify`, the partitions that are not part of the transaction.
     pub missing: Partitions,
-    /// Behind the record that says so: it has to be durable before anybody writes to them.
+    /// The coordinator log offset that must be durable before anything is written to the added partitions.
     pub recorded: i64,
 }
 
-/// A transactional id as DescribeTransactions shows it.
+/// One entry of a DescribeTransactions response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Described {
-    /// Where its transaction is.
+    /// The transaction state.
     pub state: State,
-    /// In ms.
+    /// The transaction timeout in milliseconds.
     pub timeout_ms: i32,
-    /// When the transaction began, Unix ms; -1 if none did.
+    /// The transaction's start time in Unix milliseconds, or -1 if none has started.
     pub started_ms: i64,
-    /// Its producer's id.
+    /// The producer ID.
     pub producer_id: i64,
-    /// Its producer's epoch.
+    /// The producer epoch.
     pub epoch: i16,
-    /// What its transaction touches.
+    /// The partitions in the transaction.
     pub partitions: Partitions,
 }
 
-/// A transactional id as ListTransactions shows it.
+/// One entry of a ListTransactions response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listed {
     /// The transactional id.
     pub id: Arc<str>,
-    /// Its producer's id.
+    /// The producer ID.
     pub producer_id: i64,
-    /// Where its transaction is.
+    /// The transaction state.
     pub state: State,
 }
 
-/// To be done for the coordinator: each partition is to have a marker that says how the transaction ends. Then
-/// [`Transactions::ended`](crate::Transactions::ended) is to be told.
+/// A request to the broker to write a commit or abort marker to each partition of a transaction, and then to call
+/// [`Transactions::ended`](crate::Transactions::ended).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EndTransaction {
     /// The transactional id.
     pub id: Arc<str>,
-    /// The transaction's number.
+    /// The guard value that identifies the transaction.
     pub token: u64,
-    /// The producer's id.
+    /// The producer ID.
     pub producer_id: i64,
-    /// The epoch that the markers have.
+    /// The producer epoch to write in the markers.
     pub epoch: i16,
     /// The client's `transaction.version`.
     pub version: i16,
-    /// Whether it commits.
+    /// `true` to commit, `false` to abort.
     pub commits: bool,
     /// The partitions, by topic.
     pub partitions: Partitions,

@@ -1,5 +1,5 @@
-//! A machine with a clock and a log. After each step it must be consistent, and one that is rebuilt from the log
-//! must have the same snapshot.
+//! Tests of the transaction state machine with a simulated clock and log. After every step the invariants must hold,
+//! and replaying the log must produce the same snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -38,7 +38,7 @@ struct Rig {
     work: Vec<EndTransaction>,
     asked: u64,
     ids: i64,
-    /// What the clock of the machine is behind.
+    /// The amount by which the wall clock has been set back, in milliseconds.
     behind_ms: i64,
 }
 
@@ -92,7 +92,7 @@ impl Rig {
         self.log.extend(outcome.records);
         self.work.extend(outcome.work);
         for (to, reply) in outcome.replies {
-            assert!(self.replies.insert(to.0, reply).is_none(), "answered twice");
+            assert!(self.replies.insert(to.0, reply).is_none(), "duplicate reply to one request");
         }
         self.machine.check_invariants();
         let rebuilt = self.rebuilt().snapshot_after(None, usize::MAX);
@@ -107,7 +107,7 @@ impl Rig {
         machine
     }
 
-    /// The process ends and comes back.
+    /// Simulates a broker restart.
     fn restart(&mut self) {
         self.now += Duration::from_millis(1);
         self.machine = self.rebuilt();
@@ -126,7 +126,7 @@ impl Rig {
 
     fn answered(&mut self, request: Request) -> Reply {
         let asked = self.ask(request);
-        self.replies.remove(&asked).expect("it is answered at once")
+        self.replies.remove(&asked).expect("expected an immediate reply")
     }
 
     fn init_request(&mut self, expected: Option<(i64, i16)>) -> Request {
@@ -179,9 +179,9 @@ impl Rig {
         })
     }
 
-    /// The partitions are told.
+    /// Simulates writing the markers of the latest decision.
     fn carry_out(&mut self) -> EndTransaction {
-        let work = self.work.pop().expect("something is to be done");
+        let work = self.work.pop().expect("expected markers to write");
         let moment = self.moment();
         let outcome = self.machine.ended(&moment, &work.id, work.token);
         self.take(outcome);
@@ -217,12 +217,12 @@ fn the_epoch_rises_with_each_end_and_the_next_transaction_waits_for_it() {
     let first = rig.add(producer, &[0, 1]).unwrap().token;
     let records = rig.log.len();
     assert_eq!(rig.add(producer, &[1]).unwrap().token, first);
-    assert_eq!(rig.log.len(), records, "it belongs to it already");
+    assert_eq!(rig.log.len(), records, "adding a partition again must not write a record");
     assert_eq!(rig.end(producer, true, 2), Ok((101, 1)));
     let next = rig.ask(Request::Add(adding((101, 1), &[2])));
     assert!(
         !rig.replies.contains_key(&next),
-        "the last one has not ended everywhere"
+        "request must wait for the previous transaction's markers"
     );
     let work = rig.carry_out();
     assert_eq!(
@@ -230,7 +230,7 @@ fn the_epoch_rises_with_each_end_and_the_next_transaction_waits_for_it() {
         (true, 1, partitions(&[0, 1]))
     );
     let Some(Reply::Added(Ok(added))) = rig.replies.remove(&next) else {
-        panic!("it goes on by itself");
+        panic!("deferred request did not resume");
     };
     assert!(added.token > first);
     assert_eq!(
@@ -242,7 +242,7 @@ fn the_epoch_rises_with_each_end_and_the_next_transaction_waits_for_it() {
     assert_eq!(
         rig.end((101, 1), false, 2),
         Ok((101, 2)),
-        "it comes once more"
+        "a retried EndTxn must succeed"
     );
     assert_eq!(
         rig.end((101, 2), true, 2),
@@ -251,7 +251,7 @@ fn the_epoch_rises_with_each_end_and_the_next_transaction_waits_for_it() {
     assert_eq!(
         rig.end((101, 2), false, 2),
         Ok((101, 3)),
-        "nothing is aborted, too"
+        "aborting without an open transaction must bump the epoch"
     );
     assert!(rig.work.is_empty());
 }
@@ -277,16 +277,16 @@ fn clients_of_old_keep_their_epoch() {
     assert_eq!(
         rig.end(producer, true, 0),
         Ok((-1, -1)),
-        "it comes once more"
+        "a retried EndTxn must succeed"
     );
     assert_eq!(
         rig.end(producer, false, 0),
         Err(TransactionError::InvalidTxnState)
     );
     let Reply::Added(Ok(late)) = rig.answered(Request::Verify(adding(producer, &[0]))) else {
-        panic!("the producer is the same");
+        panic!("verification failed for the current producer");
     };
-    assert_eq!(late.missing, partitions(&[0]), "its transaction has ended");
+    assert_eq!(late.missing, partitions(&[0]), "a completed transaction has no partitions");
     assert!(rig.add(producer, &[0]).unwrap().token > first);
 }
 
@@ -310,8 +310,8 @@ fn a_second_producer_aborts_what_the_first_has_open_and_fences_it() {
         Err(TransactionError::ProducerFenced)
     );
     assert_eq!(rig.init(Some(first)), Err(TransactionError::ProducerFenced));
-    assert_eq!(rig.init(Some((101, 2))), Ok((101, 3)), "it recovers");
-    assert_eq!(rig.init(Some((101, 2))), Ok((101, 3)), "and asks once more");
+    assert_eq!(rig.init(Some((101, 2))), Ok((101, 3)), "recovery must bump the epoch");
+    assert_eq!(rig.init(Some((101, 2))), Ok((101, 3)), "a retry must return the same epoch");
     assert_eq!(
         rig.add((7, 0), &[0]),
         Err(TransactionError::InvalidProducerIdMapping)
@@ -380,7 +380,7 @@ fn a_decision_is_carried_out_after_a_restart() {
     let outcome = rig.machine.ended(&rig.moment(), &before.id, before.token);
     assert!(
         outcome.records.is_empty(),
-        "an answer to the process before is nobody's"
+        "a completion from before the restart must be ignored"
     );
     assert_eq!(rig.state(), State::CompleteCommit);
 }
@@ -399,7 +399,7 @@ fn when_the_epochs_are_used_up_there_is_another_producer_id() {
     assert!(matches!(rig.replies[&early], Reply::Added(Ok(_))));
     rig.end(next, false, 2).unwrap();
     rig.carry_out();
-    // By a timeout, which has no id at hand.
+    // Exhaust the epochs with a timeout abort, which has no new producer ID available.
     rig.machine.ids.get_mut("id").unwrap().metadata.epoch = last;
     rig.add((next.0, last), &[0]).unwrap();
     rig.pass(Duration::from_secs(60));

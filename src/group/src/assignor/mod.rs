@@ -1,8 +1,8 @@
-//! Who is to have which partition: the server-side assignors of the consumer rebalance protocol.
+//! The server-side partition assignors of the consumer rebalance protocol.
 //!
-//! Pure functions of members, subscriptions, topics and the present target. The same input gives
-//! the same target, whatever the order in which the members came. Each partition of a subscribed
-//! topic goes to one member that is subscribed to it, and to no other.
+//! Assignors are pure functions of the members, their subscriptions, the topics and the current target assignment. The
+//! result does not depend on the order in which members joined. Each partition of a subscribed topic is assigned to
+//! exactly one of its subscribers.
 //!
 //! Sources: KIP-848; Kafka's `UniformAssignor` and `RangeAssignor`.
 
@@ -16,21 +16,21 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use uuid::Uuid;
 
-/// Partitions by topic. No topic stands there without a partition.
+/// Partitions by topic ID. Every entry has at least one partition.
 pub type Partitions = BTreeMap<Uuid, BTreeSet<i32>>;
 
-/// An assignor by Kafka's name.
+/// A server-side assignor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Assignor {
-    /// Equal numbers of partitions, and as few moves as that allows.
+    /// Balances partition counts with as few moves as possible.
     Uniform,
-    /// Ranges of each topic in the order of the members, so that equal partitions of topics of
-    /// equal size meet at one member. Moves partitions whenever that order changes.
+    /// Assigns contiguous ranges of each topic in member order, which co-locates the same partition of equally sized
+    /// topics. Partitions move whenever the member order changes.
     Range,
 }
 
 impl Assignor {
-    /// Kafka's name.
+    /// Returns Kafka's name for the assignor.
     pub const fn name(self) -> &'static str {
         match self {
             Assignor::Uniform => "uniform",
@@ -38,17 +38,17 @@ impl Assignor {
         }
     }
 
-    /// The assignor of this name.
+    /// Looks up an assignor by name.
     pub fn by_name(name: &str) -> Option<Assignor> {
         [Assignor::Uniform, Assignor::Range]
             .into_iter()
             .find(|assignor| assignor.name() == name)
     }
 
-    /// What each member is to have, in the order of `members`.
+    /// Computes each member's target assignment, in the order of `members`.
     ///
-    /// `topics` says how many partitions each topic has; a subscription to a topic that is not
-    /// there counts for nothing. `members` stand in the order of their ids.
+    /// `topics` gives each topic's partition count, and subscriptions to other topics are ignored. `members` must be
+    /// sorted by member ID.
     pub fn assign(
         self,
         members: &[Subscriber<'_>],
@@ -62,20 +62,20 @@ impl Assignor {
     }
 }
 
-/// A member as assignors see it.
+/// The assignor's view of a group member.
 #[derive(Debug, Clone, Copy)]
 pub struct Subscriber<'a> {
-    /// Its id.
+    /// The member ID.
     pub id: &'a str,
-    /// A static member's id.
+    /// The instance ID of a static member.
     pub instance: Option<&'a str>,
-    /// The topics it is subscribed to.
+    /// The IDs of the subscribed topics.
     pub topics: &'a BTreeSet<Uuid>,
-    /// Its present target.
+    /// The current target assignment.
     pub target: &'a Partitions,
 }
 
-/// Whether all members are subscribed to the same topics.
+/// Returns whether all members subscribe to the same topics.
 fn is_homogeneous(members: &[Subscriber<'_>]) -> bool {
     members.windows(2).all(|pair| {
         std::ptr::eq(pair[0].topics, pair[1].topics) || pair[0].topics == pair[1].topics

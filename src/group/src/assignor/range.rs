@@ -1,4 +1,4 @@
-//! The range assignor: each topic is cut into as many ranges as it has subscribers.
+//! The range assignor, which splits each topic into one contiguous range per subscriber.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use uuid::Uuid;
 
 use super::{Partitions, Subscriber};
 
-/// What is left of a topic while its subscribers are served in turn.
+/// The progress of splitting one topic into ranges.
 struct Cut {
     partitions: i32,
     least: i32,
@@ -14,8 +14,8 @@ struct Cut {
     next: i32,
 }
 
-/// Static members come first, by their instance ids, so that a restart does not move anything;
-/// then the others by their member ids.
+/// Assigns ranges to static members first, ordered by instance ID so that a restart moves no partitions, and then to
+/// dynamic members ordered by member ID.
 pub(super) fn assign(members: &[Subscriber<'_>], topics: &BTreeMap<Uuid, i32>) -> Vec<Partitions> {
     let mut subscribers: BTreeMap<Uuid, i32> = BTreeMap::new();
     for topic in members.iter().flat_map(|member| member.topics) {

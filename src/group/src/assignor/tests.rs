@@ -9,7 +9,7 @@ fn topic(number: usize) -> Uuid {
     Uuid::from_u128(number as u128 + 1)
 }
 
-/// A group by numbers: partitions of each topic, topics of each member.
+/// A test group: each topic's partition count, and each member's subscription as topic indexes.
 #[derive(Debug, Clone)]
 struct Case {
     partitions: Vec<i32>,
@@ -46,7 +46,7 @@ impl Case {
         targets
     }
 
-    /// Each partition of a subscribed topic is with one member that is subscribed to it.
+    /// Asserts that each partition of a subscribed topic is assigned to exactly one of its subscribers.
     fn check_covers(&self, targets: &[Partitions]) {
         let mut given = BTreeSet::new();
         for (at, target) in targets.iter().enumerate() {
@@ -58,7 +58,7 @@ impl Case {
                         .any(|&number| topic(number) == *id)
                 );
                 for partition in partitions {
-                    assert!(given.insert((*id, *partition)), "given twice");
+                    assert!(given.insert((*id, *partition)), "partition assigned twice");
                 }
             }
         }
@@ -76,14 +76,14 @@ impl Case {
         targets.iter().map(load).collect()
     }
 
-    /// No partition could go to a subscriber that has two fewer than its owner.
+    /// Asserts that no partition could move to a subscriber with at least two fewer partitions than its owner.
     fn check_balanced(&self, targets: &[Partitions]) {
         let loads = Case::loads(targets);
         for (owner, target) in targets.iter().enumerate() {
             for id in target.keys() {
                 for (other, topics) in self.subscriptions.iter().enumerate() {
                     if topics.iter().any(|&number| topic(number) == *id) {
-                        assert!(loads[owner] <= loads[other] + 1, "{owner} to {other}");
+                        assert!(loads[owner] <= loads[other] + 1, "a partition could move from member {owner} to {other}");
                     }
                 }
             }

@@ -1,7 +1,7 @@
-//! The uniform assignor: balance first, then as few moves as balance allows.
+//! The uniform assignor, which balances partition counts first and minimizes moves second.
 //!
-//! With equal subscriptions no two members differ by more than one partition. With unequal ones no
-//! single move of a partition could bring two members closer that differ by more than one.
+//! With identical subscriptions, partition counts differ by at most one. Otherwise, no single partition move can narrow
+//! a difference of two or more between two members.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,19 +20,20 @@ pub(super) fn assign(members: &[Subscriber<'_>], topics: &BTreeMap<Uuid, i32>) -
     draft.targets
 }
 
-/// An assignment in the making.
+/// An assignment under construction.
 struct Draft {
     targets: Vec<Partitions>,
-    /// How many partitions each member has.
+    /// Each member's partition count.
     loads: Vec<usize>,
-    /// Who is subscribed to each topic that exists.
+    /// The indexes of the members that subscribe to each existing topic.
     subscribers: BTreeMap<Uuid, Vec<usize>>,
-    /// Partitions that nobody has.
+    /// The unassigned partitions.
     free: BTreeSet<(Uuid, i32)>,
 }
 
 impl Draft {
-    /// What members have already and may keep. Should two have a partition, the first keeps it.
+    /// Starts from the still valid part of the current targets. If two members have the same partition, the first keeps
+    /// it.
     fn keeping(members: &[Subscriber<'_>], topics: &BTreeMap<Uuid, i32>) -> Draft {
         let mut subscribers: BTreeMap<Uuid, Vec<usize>> = BTreeMap::new();
         for (index, member) in members.iter().enumerate() {
@@ -40,7 +41,7 @@ impl Draft {
                 subscribers.entry(*topic).or_default().push(index);
             }
         }
-        // Flags, not a set: every join comes here, and nearly every partition is kept.
+        // Flags are cheaper than a set here: this runs on every join, and nearly every partition is kept.
         let all_free = |topic: &Uuid| (*topic, (0..topics[topic]).map(|_| true).collect());
         let mut is_free: BTreeMap<Uuid, Vec<bool>> = subscribers.keys().map(all_free).collect();
         let mut targets = vec![Partitions::new(); members.len()];
@@ -82,7 +83,7 @@ impl Draft {
         self.loads[to] += 1;
     }
 
-    /// Takes a partition of a topic from a member, rather one that it did not have before.
+    /// Removes one partition of `topic` from a member, preferring one that was not in its previous target.
     fn take(&mut self, from: usize, topic: Uuid, before: &Partitions) -> i32 {
         let of_topic = self.targets[from].entry(topic).or_default();
         let had = before.get(&topic);
@@ -92,7 +93,7 @@ impl Draft {
             .find(|&partition| !had.is_some_and(|had| had.contains(partition)))
             .or_else(|| of_topic.last())
             .copied();
-        let partition = partition.expect("a member that gives a partition of a topic has one");
+        let partition = partition.expect("the member must have a partition of this topic");
         of_topic.remove(&partition);
         if of_topic.is_empty() {
             self.targets[from].remove(&topic);
@@ -101,8 +102,8 @@ impl Draft {
         partition
     }
 
-    /// Equal subscriptions: everybody gets the same number, and as many as the rest comes to get
-    /// one more. Who has more than the least already is the first to keep one more.
+    /// Balances a group with identical subscriptions. Each member gets an equal quota, and the remainder goes first to
+    /// members that already exceed the quota.
     fn level(&mut self) {
         let members = self.targets.len();
         if members == 0 {
@@ -136,8 +137,8 @@ impl Draft {
         }
     }
 
-    /// Unequal subscriptions: gives what is free to the subscriber that has least, topics with the
-    /// fewest subscribers first, since they have the least choice.
+    /// Assigns each free partition to its least loaded subscriber, for groups with differing subscriptions. Topics with
+    /// the fewest subscribers go first, because they are the most constrained.
     fn fill(&mut self) {
         let mut free: Vec<(usize, Uuid, i32)> = std::mem::take(&mut self.free)
             .into_iter()
@@ -159,8 +160,8 @@ impl Draft {
         }
     }
 
-    /// Moves partitions from who has more to who has less by two or more, until no topic has
-    /// such a pair. Each move makes the sum of the squares of the loads smaller, so it ends.
+    /// Moves partitions to subscribers whose load is lower by two or more, until no such move remains. Terminates
+    /// because each move reduces the sum of the squared loads.
     fn balance(&mut self, members: &[Subscriber<'_>]) {
         let topics: Vec<Uuid> = self.subscribers.keys().copied().collect();
         loop {

@@ -1,4 +1,4 @@
-//! The way of a classic group to the new protocol and back.
+//! The classic group's side of upgrades to, and downgrades from, the consumer protocol (KIP-848).
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use crate::step::Step;
 use super::{CONSUMER, ClassicGroup, Member, State};
 
 impl ClassicGroup {
-    /// Whether its members are consumers.
+    /// Returns whether the group's protocol type is `consumer`.
     pub(crate) fn is_of_consumers(&self) -> bool {
         self.has_consumers()
     }
@@ -19,12 +19,12 @@ impl ClassicGroup {
         self.members.values().any(|member| member.has_denied_topics)
     }
 
-    /// Whether there is a record of it.
+    /// Returns whether the group has a record in the log.
     pub(crate) fn is_recorded(&self) -> bool {
         self.durable.is_some()
     }
 
-    /// What of it crosses over.
+    /// Returns the state that an upgrade preserves.
     pub(crate) fn leaving_state(&self) -> ClassicState {
         let members = self.members.iter();
         ClassicState {
@@ -46,7 +46,7 @@ impl ClassicGroup {
         }
     }
 
-    /// Tells all who wait to join again: the group is about to be another.
+    /// Fails all waiting JoinGroup and SyncGroup requests with `REBALANCE_IN_PROGRESS` before an upgrade.
     pub(crate) fn refuse_all(&mut self, step: &mut Step<'_>) {
         for (id, member) in &mut self.members {
             self.joining -= usize::from(member.join.is_some());
@@ -55,7 +55,7 @@ impl ClassicGroup {
         }
     }
 
-    /// The group that comes back, recorded, its sessions begun.
+    /// Builds the classic group that results from a downgrade, writes its record and starts its session timers.
     pub(crate) fn come_back(
         step: &mut Step<'_>,
         state: ClassicState,

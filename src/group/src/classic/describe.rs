@@ -1,4 +1,4 @@
-//! What others may ask of a classic group, and what they may do to it.
+//! Read-only queries of a classic group: descriptions, validation of offset and delete requests, and invariants.
 
 use std::sync::Arc;
 
@@ -10,12 +10,12 @@ use crate::reply::{ClassicMember, Description, Listed};
 use crate::request::CommitOffsets;
 
 impl ClassicGroup {
-    /// How many members it has.
+    /// Returns the number of members.
     pub(crate) fn members(&self) -> usize {
         self.members.len()
     }
 
-    /// The group for ListGroups.
+    /// Returns the group's ListGroups entry.
     pub(crate) fn listed(&self) -> Listed {
         Listed {
             group: self.id.clone(),
@@ -25,7 +25,8 @@ impl ClassicGroup {
         }
     }
 
-    /// The group for DescribeGroups. Assignor and metadata are told of a stable group alone.
+    /// Returns the group's DescribeGroups entry. The protocol and member metadata are included only if the group is
+    /// stable.
     pub(crate) fn describe(&self) -> Description {
         let protocol = self
             .protocol
@@ -49,8 +50,8 @@ impl ClassicGroup {
         }
     }
 
-    /// Whether an offset may be committed: by a member in its generation, or by somebody outside
-    /// while there are none.
+    /// Checks that an offset commit comes from a member of the current generation, or from a non-member while the group
+    /// is empty.
     pub(crate) fn validate_commit(&self, commit: &CommitOffsets) -> Result<(), GroupError> {
         let generation = commit.generation_or_epoch;
         if generation < 0 && self.state == State::Empty {
@@ -64,14 +65,15 @@ impl ClassicGroup {
         } else if self.state != State::Empty && commit.transaction.is_none() {
             return Err(GroupError::UnknownMemberId);
         }
-        // Old versions of commits in transactions name no member, and none of them minds the state.
+        // Old TxnOffsetCommit versions have no member ID, and transactional commits are accepted in any group state.
         if self.state == State::CompletingRebalance && commit.transaction.is_none() {
             return Err(GroupError::RebalanceInProgress);
         }
         Ok(())
     }
 
-    /// Whether offsets may be deleted: of consumers, since it is known what they read.
+    /// Checks that offsets may be deleted: the group must be empty or consist of consumers, whose subscriptions are
+    /// known.
     pub(crate) fn validate_offset_delete(&self) -> Result<(), GroupError> {
         if self.state == State::Empty || self.has_consumers() {
             Ok(())
@@ -80,7 +82,7 @@ impl ClassicGroup {
         }
     }
 
-    /// Whether the group may be deleted.
+    /// Checks that the group is empty, so that it may be deleted.
     pub(crate) fn validate_delete(&self) -> Result<(), GroupError> {
         if self.state == State::Empty {
             Ok(())
@@ -89,7 +91,8 @@ impl ClassicGroup {
         }
     }
 
-    /// Whether a topic is read. Consumers whose subscription cannot be read count as reading all.
+    /// Returns whether the group subscribes to a topic. Consumers with an undecodable subscription count as subscribed
+    /// to every topic.
     pub(crate) fn is_subscribed(&self, topic: &str) -> bool {
         match &self.subscribed {
             Some(topics) => topics.contains(topic),
@@ -97,8 +100,8 @@ impl ClassicGroup {
         }
     }
 
-    /// From when on an offset's retention counts, given when it was committed; none if offsets do
-    /// not expire now.
+    /// Returns when the retention period starts for an offset committed at `commit_ms`, or `None` if offsets cannot
+    /// expire in the current state.
     pub(crate) fn retention_start_ms(&self, commit_ms: i64) -> Option<i64> {
         if self.protocol_type.is_none() {
             return Some(commit_ms);
@@ -110,18 +113,18 @@ impl ClassicGroup {
         }
     }
 
-    /// Who waits for other members.
+    /// Returns the JoinGroup and SyncGroup requests that are waiting for other members.
     pub(crate) fn waiting(&self) -> impl Iterator<Item = ReplyTo> + '_ {
         let members = self.members.values();
         members.flat_map(|member| [member.join, member.sync].into_iter().flatten())
     }
 
-    /// Panics if the group contradicts itself. Gives the timers it has set.
+    /// Panics if an invariant is violated. Returns the group's scheduled timers.
     pub(crate) fn check_invariants(&self) -> Vec<TimerId> {
         let joining = self.members.values().filter(|m| m.join.is_some()).count();
-        assert_eq!(self.joining, joining, "{}: members that join", self.id);
+        assert_eq!(self.joining, joining, "{}: wrong count of joining members", self.id);
         let bytes: u64 = self.members.iter().map(|(id, m)| m.bytes(id)).sum();
-        assert_eq!(self.bytes, bytes, "{}: bytes", self.id);
+        assert_eq!(self.bytes, bytes, "{}: memory accounting is wrong", self.id);
         for (name, count) in &self.supported {
             let supports = |m: &&super::Member| m.protocols.iter().any(|(n, _)| n == name);
             assert_eq!(
@@ -137,7 +140,7 @@ impl ClassicGroup {
         if let Some(leader) = &self.leader {
             assert!(
                 self.members.contains_key(leader),
-                "{}: {leader} leads",
+                "{}: leader {leader} is not a member",
                 self.id
             );
         }
@@ -146,7 +149,7 @@ impl ClassicGroup {
         match self.state {
             State::Empty => assert!(self.members.is_empty() && self.join_timer.is_none()),
             State::PreparingRebalance => {
-                assert!(self.join_timer.is_some(), "{}: waits for ever", self.id)
+                assert!(self.join_timer.is_some(), "{}: rebalance has no join timer", self.id)
             }
             State::CompletingRebalance => {
                 assert!(!self.members.is_empty() && self.joining == 0);

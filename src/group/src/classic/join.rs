@@ -1,4 +1,4 @@
-//! JoinGroup.
+//! JoinGroup handling for classic groups.
 
 use std::sync::Arc;
 
@@ -13,10 +13,10 @@ use crate::request::JoinGroup;
 use crate::step::Step;
 use crate::timers::Timer;
 
-/// How much of a client's or static member's own name goes into the id that it gets.
+/// The maximum length of the client ID or instance ID prefix in a generated member ID.
 const PREFIX_BYTES_MAX: usize = 1024;
 
-/// An id that no member has had.
+/// Generates a unique member ID.
 pub(crate) fn fresh_member_id(step: &Step<'_>, join: &JoinGroup) -> Arc<str> {
     let name = join.instance.as_ref().unwrap_or(&join.identity.client_id);
     let mut end = name.len().min(PREFIX_BYTES_MAX);
@@ -26,13 +26,13 @@ pub(crate) fn fresh_member_id(step: &Step<'_>, join: &JoinGroup) -> Arc<str> {
     Arc::from(format!("{}-{}", &name[..end], step.moment.fresh))
 }
 
-/// Answers a join that does not wait with a refusal.
+/// Rejects a JoinGroup request immediately.
 pub(crate) fn refuse(step: &mut Step<'_>, to: ReplyTo, error: GroupError, member: &Arc<str>) {
     step.reply(to, Reply::Joined(Err((error, member.clone()))));
 }
 
 impl ClassicGroup {
-    /// Handles a join. The reply may wait for the other members.
+    /// Handles JoinGroup. The reply may be deferred until the other members have joined.
     pub(crate) fn join(&mut self, step: &mut Step<'_>, to: ReplyTo, join: &JoinGroup) {
         if !self.accepts(step, &join.member) {
             self.remove(step, &join.member);
@@ -56,7 +56,7 @@ impl ClassicGroup {
         }
     }
 
-    /// Takes the room that the group needs with the join, in its members and in its record.
+    /// Reserves the memory that a join adds to the group's members and to its record.
     fn make_room(&self, step: &mut Step<'_>, join: &JoinGroup) -> Result<(), GroupError> {
         let holder = join.instance.as_ref().and_then(|i| self.statics.get(i));
         let id = holder.unwrap_or(&join.member);
@@ -72,9 +72,9 @@ impl ClassicGroup {
         }
     }
 
-    /// Whether the group has room. While members join, those that wait are counted, so that the
-    /// last to come are turned away. Ids given out count too: without that, a client could have as
-    /// many as it asked for.
+    /// Returns whether the group's size limit admits this member. During a rebalance only members that have rejoined
+    /// count, so the last to arrive are rejected. Pending member IDs are limited too, so that a client cannot allocate
+    /// them without limit.
     fn accepts(&self, step: &Step<'_>, member: &str) -> bool {
         let max = step.config.classic_members_max;
         if member.is_empty() && self.pending.len() >= max {
@@ -92,7 +92,7 @@ impl ClassicGroup {
         }
     }
 
-    /// Whether the member has an assignor that all members have.
+    /// Returns whether the joining member has the group's protocol type and a protocol that all members support.
     fn supports(&self, join: &JoinGroup) -> bool {
         if self.state == State::Empty {
             return !join.protocol_type.is_empty() && !join.protocols.is_empty();
@@ -140,8 +140,8 @@ impl ClassicGroup {
         let mut member = Member::joining(join);
         member.join = Some(to);
         step.park(to);
-        // It does not know its id yet, so it cannot show itself: only its join's own time limits
-        // how long it may wait.
+        // A new member may not know its ID yet and so cannot send heartbeats. Use the new-member join timeout instead
+        // of the session timeout.
         let timeout_ms = step.config.new_member_join_timeout_ms;
         member.touch(step, &self.id, &id, timeout_ms);
         self.insert(id, member);
@@ -161,9 +161,9 @@ impl ClassicGroup {
         let rebalances = match self.state {
             State::Empty => return refuse(step, to, GroupError::UnknownMemberId, id),
             State::PreparingRebalance => true,
-            // The reply to its join may have been lost.
+            // An unchanged rejoin may be a retry after a lost response.
             State::CompletingRebalance => changed,
-            // A leader that joins again has seen what others have not, such as a new topic.
+            // The leader rejoins when it has seen a change that needs a new assignment, such as a new topic.
             State::Stable => changed || leads,
         };
         if rebalances {
@@ -180,7 +180,7 @@ impl ClassicGroup {
         step.reply(to, Reply::Joined(Ok(joined)));
     }
 
-    /// Takes over what a member that joins again tells.
+    /// Updates a member's protocols and timeouts from its new JoinGroup request.
     fn update(&mut self, step: &mut Step<'_>, id: &Arc<str>, join: &JoinGroup) {
         let Some(mut member) = self.members.remove(id) else {
             return;
@@ -206,15 +206,15 @@ impl ClassicGroup {
 
     fn wait_in_join(&mut self, step: &mut Step<'_>, id: &Arc<str>, to: ReplyTo) {
         if let Some(member) = self.members.get_mut(id) {
-            debug_assert!(member.join.is_none(), "an earlier join has been answered");
+            debug_assert!(member.join.is_none(), "the previous JoinGroup must have been completed");
             member.join = Some(to);
             self.joining += 1;
             step.park(to);
         }
     }
 
-    /// A static member has come back without its id: the old one is fenced (KIP-345), and if
-    /// nothing else changes, the others need not notice.
+    /// Handles a static member that rejoins without a member ID. The old member ID is fenced (KIP-345), and a stable
+    /// group does not rebalance unless its selected protocol changes.
     fn replace_static(
         &mut self,
         step: &mut Step<'_>,
@@ -256,8 +256,8 @@ impl ClassicGroup {
         }
     }
 
-    /// Answers a static member that came back into a stable group. If it leads and understands, it
-    /// is told to leave the assignment as it is (KIP-814); otherwise that another leads.
+    /// Replies to a static member that rejoined a stable group. A leader that supports KIP-814 gets `skip_assignment`.
+    /// An older client gets the previous leader ID, so that it does not act as leader.
     fn welcome_back(
         &mut self,
         step: &mut Step<'_>,

@@ -14,13 +14,13 @@ use crate::request::JoinGroup;
 use crate::step::Step;
 use crate::timers::Timer;
 
-/// A member in a record, besides its texts and what it was told: lengths and times.
+/// The size of a member's lengths and timeouts in the group record.
 const MEMBER_RECORD_BYTES: u64 = 24;
 
-/// By so much another assignor's name and metadata may be longer than those that are known.
+/// The allowance in bytes by which an unpersisted protocol's name and metadata may exceed the persisted one's.
 const TOLD_AGAIN_BYTES: usize = 64;
 
-/// A member, by what it told when it joined.
+/// A classic group member, with the metadata from its last join.
 #[derive(Debug)]
 pub(crate) struct Member {
     pub(crate) instance: Option<Arc<str>>,
@@ -28,24 +28,23 @@ pub(crate) struct Member {
     pub(crate) client_host: Arc<str>,
     pub(crate) rebalance_timeout_ms: i32,
     pub(crate) session_timeout_ms: i32,
-    /// Its assignors in its order of preference, no name twice.
+    /// The supported protocols in order of preference, without duplicates.
     pub(crate) protocols: Vec<(Arc<str>, Bytes)>,
     pub(crate) assignment: Bytes,
     /// [`JoinGroup::has_denied_topics`] of its last join. Not persisted.
     pub(super) has_denied_topics: bool,
-    /// Its JoinGroup that waits for the others.
+    /// The member's JoinGroup request, while it waits for the other members.
     pub(super) join: Option<ReplyTo>,
-    /// Its SyncGroup that waits for the leader's.
+    /// The member's SyncGroup request, while it waits for the leader's assignment.
     pub(super) sync: Option<ReplyTo>,
-    /// Whether its first join still waits: it does not know its id, or has just learnt it.
+    /// Whether the member's first JoinGroup has not completed yet.
     pub(super) new: bool,
-    /// When its session ends. The timer may be due earlier, and is then set anew.
+    /// When the session expires. The timer may fire earlier, and is then rescheduled.
     deadline: Duration,
     timer: Option<TimerId>,
 }
 
-/// Protocols without those named before, in memory of their own: a request's bytes are part of
-/// its whole frame.
+/// Deduplicates protocols by name and copies their metadata, so that it does not keep the whole request frame alive.
 pub(crate) fn own_protocols(protocols: &[(Arc<str>, Bytes)]) -> Vec<(Arc<str>, Bytes)> {
     let mut own: Vec<(Arc<str>, Bytes)> = Vec::with_capacity(protocols.len());
     for (name, metadata) in protocols {
@@ -57,7 +56,7 @@ pub(crate) fn own_protocols(protocols: &[(Arc<str>, Bytes)]) -> Vec<(Arc<str>, B
 }
 
 impl Member {
-    /// A member that joins for the first time.
+    /// Creates a member from its first JoinGroup request.
     pub(super) fn joining(join: &JoinGroup) -> Member {
         Member {
             instance: join.instance.clone(),
@@ -76,7 +75,7 @@ impl Member {
         }
     }
 
-    /// A member that comes from a group of the new protocol.
+    /// Creates a member during a downgrade from the consumer protocol.
     pub(super) fn crossing(state: ClassicStateMember) -> Member {
         Member {
             instance: state.instance,
@@ -95,7 +94,7 @@ impl Member {
         }
     }
 
-    /// A member as a record tells of it.
+    /// Creates a member from a group record.
     pub(super) fn recorded(value: MemberValue, protocol: Option<Arc<str>>) -> Member {
         let rebalance_timeout_ms = match value.rebalance_timeout_ms {
             -1 => value.session_timeout_ms,
@@ -121,7 +120,7 @@ impl Member {
         }
     }
 
-    /// A member that moves in from a group of the new protocol, or out of nothing in a test.
+    /// Converts the member to its entry in the group record.
     pub(crate) fn to_record(&self, id: &Arc<str>, protocol: Option<&str>) -> MemberValue {
         MemberValue {
             member: id.clone(),
@@ -135,7 +134,7 @@ impl Member {
         }
     }
 
-    /// What it told for an assignor.
+    /// Returns the member's metadata for a protocol.
     pub(crate) fn metadata(&self, protocol: Option<&str>) -> Bytes {
         self.protocols
             .iter()
@@ -144,17 +143,17 @@ impl Member {
             .unwrap_or_default()
     }
 
-    /// Whether a join tells nothing new.
+    /// Returns whether a JoinGroup request has the same protocols and metadata as the previous one.
     pub(super) fn matches(&self, join: &JoinGroup) -> bool {
         self.protocols == own_protocols(&join.protocols)
     }
 
-    /// Whether it waits for others, and so need not show itself.
+    /// Returns whether the member is waiting in JoinGroup or SyncGroup, and so needs no heartbeats.
     fn waits(&self) -> bool {
         !self.new && (self.join.is_some() || self.sync.is_some())
     }
 
-    /// What it takes in a record, about.
+    /// Returns the estimated size of the member's data in bytes.
     pub(super) fn bytes(&self, id: &str) -> u64 {
         let instance = self.instance.as_ref().map_or(0, |instance| instance.len());
         let texts = id.len() + instance + self.client_id.len() + self.client_host.len() + 64;
@@ -162,21 +161,21 @@ impl Member {
         (texts + protocols + self.assignment.len()) as u64
     }
 
-    /// What it takes in a record besides its assignment.
+    /// Returns the member's size in the group record, excluding its assignment.
     pub(super) fn record_bytes(&self, id: &str, protocol: Option<&str>) -> u64 {
         let instance = self.instance.as_ref().map_or(0, |instance| instance.len());
         let texts = id.len() + instance + self.client_id.len() + self.client_host.len();
         (texts + self.metadata(protocol).len()) as u64 + MEMBER_RECORD_BYTES
     }
 
-    /// What a member that was read from a record may come with besides, when it joins again:
-    /// another assignor with about the same metadata, in the member and in its record.
+    /// Returns the extra memory that a member loaded from a record may need when it rejoins: one more protocol with
+    /// similar metadata, counted for both the member and the record.
     pub(super) fn told_again_bytes(&self) -> u64 {
         let protocols = self.protocols.iter().map(protocol_bytes).sum::<usize>();
         2 * (protocols + TOLD_AGAIN_BYTES) as u64
     }
 
-    /// Its session lasts `timeout_ms` from now on.
+    /// Extends the session to `timeout_ms` from now.
     pub(super) fn touch(
         &mut self,
         step: &mut Step<'_>,
@@ -199,7 +198,8 @@ impl Member {
         self.timer = Some(step.timers.set(self.deadline, timer));
     }
 
-    /// Whether its session has ended, now that a timer is due.
+    /// Handles a session timer and returns whether the session has expired. Reschedules the timer if the session was
+    /// extended.
     pub(super) fn is_expired(
         &mut self,
         step: &mut Step<'_>,
@@ -218,39 +218,39 @@ impl Member {
         !self.waits()
     }
 
-    /// Ends its timer: it leaves.
+    /// Cancels the session timer.
     pub(super) fn cancel_timer(&mut self, step: &mut Step<'_>) {
         if let Some(timer) = self.timer.take() {
             step.timers.cancel(timer);
         }
     }
 
-    /// Answers its join, if one waits, with a refusal.
+    /// Fails the member's waiting JoinGroup request, if any.
     pub(super) fn refuse_join(&mut self, step: &mut Step<'_>, error: GroupError, id: &Arc<str>) {
         if let Some(to) = self.join.take() {
             step.answer(to, Reply::Joined(Err((error, id.clone()))));
         }
     }
 
-    /// Answers its sync, if one waits, with a refusal.
+    /// Fails the member's waiting SyncGroup request, if any.
     pub(super) fn refuse_sync(&mut self, step: &mut Step<'_>, error: GroupError) {
         if let Some(to) = self.sync.take() {
             step.answer(to, Reply::Synced(Err(error)));
         }
     }
 
-    /// Whether a timer of its own is set; for invariants.
+    /// Returns the session timer, for invariant checks.
     pub(super) fn timer(&self) -> Option<TimerId> {
         self.timer
     }
 }
 
-/// What an assignor's name and metadata take, about.
+/// Returns the estimated size of a protocol's name and metadata.
 fn protocol_bytes((name, metadata): &(Arc<str>, Bytes)) -> usize {
     name.len() + metadata.len() + 32
 }
 
-/// As [`Member::bytes`], of one that joins and has nothing assigned yet.
+/// Like [`Member::bytes`], for a joining member without an assignment.
 pub(super) fn joining_bytes(join: &JoinGroup) -> u64 {
     let identity = &join.identity;
     let instance = join.instance.as_ref().map_or(0, |instance| instance.len());

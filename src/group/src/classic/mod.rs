@@ -1,13 +1,11 @@
-//! A group of the classic protocol, or one that merely keeps offsets.
+//! Groups of the classic protocol, including simple groups that only store offsets.
 //!
-//! A group is Empty, or prepares a rebalance (members join), or completes it (members wait for
-//! what their leader assigns), or is Stable. There is no dead state: a group that is deleted is
-//! gone. Only the end of a rebalance is recorded, as in Kafka: what happens in between is lost with
-//! the machine, and its members begin again.
+//! A group is Empty, PreparingRebalance (members are joining), CompletingRebalance (members are waiting for the
+//! leader's assignment) or Stable. There is no Dead state, because a deleted group is removed. As in Kafka, only
+//! completed rebalances are persisted, so members must rejoin if the coordinator reloads during one.
 //!
-//! Invariants: each member supports an assignor that all others support; a member waits in at most
-//! one join and one sync; the record that was written last tells of the newest generation whose
-//! assignments anybody has seen.
+//! Invariants: all members share at least one protocol. A member has at most one waiting JoinGroup and one waiting
+//! SyncGroup. The last record written describes the newest generation whose assignments any member has seen.
 
 mod crossing;
 mod describe;
@@ -34,7 +32,7 @@ pub(crate) use member::Member;
 pub(crate) use subscription::CONSUMER;
 pub use subscription::subscribed_topics;
 
-/// Where a group stands.
+/// The state of a classic group.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum State {
     #[default]
@@ -45,7 +43,7 @@ pub(crate) enum State {
 }
 
 impl State {
-    /// Kafka's name.
+    /// Returns Kafka's name for the state.
     pub(crate) fn name(self) -> &'static str {
         match self {
             State::Empty => "Empty",
@@ -56,18 +54,18 @@ impl State {
     }
 }
 
-/// The first rebalance of an empty group waits for more members.
+/// The initial rebalance delay, during which a previously empty group waits for more members.
 #[derive(Debug, Clone, Copy)]
 struct Initial {
-    /// How long the present wait is.
+    /// The length of the current delay.
     delay_ms: i32,
-    /// How long it may still be prolonged.
+    /// The remaining time by which the delay may be extended.
     remaining_ms: i32,
-    /// Whether a member came during the present wait.
+    /// Whether a member joined during the current delay.
     new_member: bool,
 }
 
-/// What an id that was given out takes, at most, until its member comes with it or is late.
+/// The maximum memory used by a pending member ID until the member joins or times out.
 const PENDING_BYTES: u64 = 1_300;
 
 /// A classic group.
@@ -75,45 +73,45 @@ const PENDING_BYTES: u64 = 1_300;
 pub(crate) struct ClassicGroup {
     id: Arc<str>,
     state: State,
-    /// Milliseconds since the Unix epoch; none in groups that were never recorded, or by old
-    /// brokers.
+    /// The time of the last state change in Unix milliseconds. `None` if the group was never persisted, or its record
+    /// predates this field.
     state_since_ms: Option<i64>,
     generation: i32,
-    /// None as long as no member ever joined.
+    /// `None` until the first member joins.
     protocol_type: Option<Arc<str>>,
     protocol: Option<Arc<str>>,
     leader: Option<Arc<str>>,
     members: BTreeMap<Arc<str>, Member>,
-    /// Members by their static ids.
+    /// Member IDs by instance ID.
     statics: BTreeMap<Arc<str>, Arc<str>>,
-    /// Ids that were given out, and not joined with yet.
+    /// Member IDs issued with `MEMBER_ID_REQUIRED` that have not joined yet.
     pending: BTreeMap<Arc<str>, TimerId>,
     /// Members that have not synced in this generation.
     unsynced: BTreeSet<Arc<str>>,
-    /// How many members support each assignor.
+    /// The number of members that support each protocol.
     supported: BTreeMap<Arc<str>, usize>,
-    /// How many members wait in a join.
+    /// The number of members waiting in JoinGroup.
     joining: usize,
-    /// None if it cannot be told.
+    /// The subscribed topics, or `None` if they cannot be determined.
     subscribed: Option<BTreeSet<Arc<str>>>,
-    /// What `subscribed` takes, about.
+    /// The estimated memory usage of `subscribed`.
     subscribed_bytes: u64,
-    /// What the names of members that have joined since may add to it, at most.
+    /// An upper bound on the memory that joins since the last update may add to `subscribed`.
     unnoted_bytes: u64,
     initial: Option<Initial>,
     join_timer: Option<TimerId>,
     sync_timer: Option<TimerId>,
-    /// The value of the record written last.
+    /// The value of the last group record written.
     durable: Option<Bytes>,
-    /// What its members take, about.
+    /// The estimated size of the members' data.
     bytes: u64,
-    /// What members and record took when the last generation was recorded: kept for them until the
-    /// next one is, so that they find room for it whoever else has come.
+    /// The memory that members and record used at the last persisted generation. It stays reserved until the next one
+    /// is persisted, so that other groups cannot starve this group's rebalance.
     held: u64,
 }
 
 impl ClassicGroup {
-    /// A group nobody has joined.
+    /// Creates an empty group.
     pub(crate) fn new(id: Arc<str>) -> ClassicGroup {
         ClassicGroup {
             id,
@@ -121,8 +119,7 @@ impl ClassicGroup {
         }
     }
 
-    /// Records a group that has come to be and has no generation yet, so that it is known after a
-    /// restart.
+    /// Writes the record of a newly created group, so that it survives a restart before its first generation.
     pub(crate) fn record_created(&mut self, step: &mut Step<'_>) {
         if self.durable.is_some() {
             return;
@@ -141,7 +138,7 @@ impl ClassicGroup {
         step.record(self.key().record(value));
     }
 
-    /// The group that a record tells of. Its timers start with [`ClassicGroup::loaded`].
+    /// Builds a group from its record. Its timers start in [`ClassicGroup::loaded`].
     pub(crate) fn recorded(id: Arc<str>, bytes: &[u8], value: GroupValue) -> ClassicGroup {
         let mut group = ClassicGroup::new(id);
         group.state_since_ms = Some(value.state_since_ms).filter(|at| *at != -1);
@@ -159,14 +156,15 @@ impl ClassicGroup {
         }
         group.note_subscribed();
         group.durable = Some(Bytes::copy_from_slice(bytes));
-        // The record has one assignor's metadata of each member: it comes with another's, too.
+        // The record stores only the selected protocol, so reserve memory for another that members may send when they
+        // rejoin.
         let members = group.members.values();
         let untold: u64 = members.map(Member::told_again_bytes).sum();
         group.held = group.members_bytes() + untold;
         group
     }
 
-    /// Starts the sessions of a group that was read from its record.
+    /// Starts the session timers of a group loaded from the log.
     pub(crate) fn loaded(&mut self, step: &mut Step<'_>) {
         for (id, member) in &mut self.members {
             member.touch(step, &self.id, id, member.session_timeout_ms);
@@ -176,13 +174,13 @@ impl ClassicGroup {
         }
     }
 
-    /// What it takes, about, and what is kept for it.
+    /// Returns the estimated memory usage, including the reservation for the next generation.
     pub(crate) fn bytes(&self) -> u64 {
         let pending = self.pending.len() as u64 * PENDING_BYTES;
         group_bytes(&self.id) + pending + self.members_bytes().max(self.held)
     }
 
-    /// What its members and its record take now, about.
+    /// Returns the estimated current memory usage of the members and the group record.
     fn members_bytes(&self) -> u64 {
         let members = self.members.len() as u64 * MEMBER_BYTES;
         let subscribed = self.subscribed_bytes + self.unnoted_bytes;
@@ -193,27 +191,25 @@ impl ClassicGroup {
         self.durable.as_ref().map_or(0, |value| value.len() as u64)
     }
 
-    /// Takes room for what members that are there take besides what they have; what is kept for
-    /// them is never refused.
+    /// Reserves memory for the growth of existing members. Growth within the group's own reservation always succeeds.
     fn take_old(&self, step: &mut Step<'_>, bytes: u64) -> Result<(), GroupError> {
         let kept = self.held.saturating_sub(self.members_bytes());
         Ok(step.room.take_old(bytes.saturating_sub(kept))?)
     }
 
-    /// What its members take, about, without that one.
+    /// Returns the estimated size of all members except the given one.
     pub(crate) fn bytes_beside(&self, member: &str, instance: Option<&Arc<str>>) -> u64 {
         let holder = instance.and_then(|instance| self.statics.get(instance));
         let id = holder.map_or(member, |id| id);
         self.bytes - self.members.get(id).map_or(0, |member| member.bytes(id))
     }
 
-    /// Whether nothing would be lost if it were forgotten: it was never recorded, and has no
-    /// member.
+    /// Returns whether the group can be dropped without a tombstone: it was never persisted and has no members.
     pub(crate) fn is_nothing(&self) -> bool {
         self.durable.is_none() && self.members.is_empty() && self.pending.is_empty()
     }
 
-    /// Whether no member is in it, nor about to be.
+    /// Returns whether the group has no members and no pending member IDs.
     pub(crate) fn is_idle(&self) -> bool {
         self.state == State::Empty && self.pending.is_empty()
     }
@@ -226,7 +222,7 @@ impl ClassicGroup {
         self.protocol_type.as_deref() == Some(CONSUMER)
     }
 
-    /// Refuses who is no member, or is a static member that another has replaced.
+    /// Rejects an unknown member, or a static member that has been replaced.
     fn validate_member(&self, member: &str, instance: Option<&str>) -> Result<(), GroupError> {
         if let Some(instance) = instance {
             match self.statics.get(instance) {
@@ -247,7 +243,7 @@ impl ClassicGroup {
         self.state_since_ms = Some(step.moment.wall_ms);
     }
 
-    /// Puts a member in, without asking anybody to rebalance.
+    /// Adds a member without triggering a rebalance.
     fn insert(&mut self, id: Arc<str>, member: Member) {
         if let Some(instance) = &member.instance {
             self.statics.insert(instance.clone(), id.clone());
@@ -262,10 +258,10 @@ impl ClassicGroup {
         self.bytes += member.bytes(&id);
         self.unnoted_bytes += subscription::bytes_max(&member.protocols);
         let old = self.members.insert(id, member);
-        debug_assert!(old.is_none(), "a member is in its group once");
+        debug_assert!(old.is_none(), "duplicate member ID");
     }
 
-    /// Takes a member out, with its place in every table. Its askers still wait.
+    /// Removes a member from all indexes and returns it. Its waiting requests are not completed.
     fn take(&mut self, id: &str) -> Option<Member> {
         let member = self.members.remove(id)?;
         self.unsupport(&member);
@@ -289,7 +285,7 @@ impl ClassicGroup {
         }
     }
 
-    /// Removes a member or an id that was given out. Who waits with it is told that it is unknown.
+    /// Removes a member or a pending member ID. Its waiting requests fail with `UNKNOWN_MEMBER_ID`.
     fn remove(&mut self, step: &mut Step<'_>, id: &str) {
         if let Some(mut member) = self.take(id) {
             member.cancel_timer(step);
@@ -304,7 +300,7 @@ impl ClassicGroup {
         }
     }
 
-    /// The longest time that any member gives the others to join.
+    /// Returns the largest rebalance timeout of any member.
     fn rebalance_timeout_ms(&self) -> i32 {
         let timeouts = self
             .members
@@ -313,7 +309,7 @@ impl ClassicGroup {
         timeouts.max().unwrap_or(0).max(0)
     }
 
-    /// Takes over what its members subscribe to now.
+    /// Recomputes the subscribed topics from the members' metadata.
     fn note_subscribed(&mut self) {
         self.subscribed = self.subscribed_by_members();
         let names = self.subscribed.iter().flatten();
@@ -323,8 +319,8 @@ impl ClassicGroup {
         self.unnoted_bytes = 0;
     }
 
-    /// The topics its members subscribe to, if they are consumers, say so readably, and they are no
-    /// more than may be noted.
+    /// Returns the union of the members' subscriptions. Returns `None` if the members are not consumers, or their
+    /// metadata is malformed or names too many topics.
     fn subscribed_by_members(&self) -> Option<BTreeSet<Arc<str>>> {
         if !self.has_consumers() {
             return None;
@@ -337,7 +333,7 @@ impl ClassicGroup {
         subscription::topics(members.map(|member| member.metadata(Some(protocol))))
     }
 
-    /// Records the group as it is now.
+    /// Writes the group's current state to the log.
     fn record(&mut self, step: &mut Step<'_>) {
         let protocol = self.protocol.as_deref();
         let members = self.members.iter();
@@ -363,12 +359,12 @@ impl ClassicGroup {
         }
     }
 
-    /// Records that the group is gone.
+    /// Appends the group's tombstone to `records`.
     pub(crate) fn tombstones(&self, records: &mut Vec<Record>) {
         records.push(self.key().tombstone());
     }
 
-    /// The record that rebuilds it, unless it was given.
+    /// Returns the group's snapshot record, unless the position `after` is already past it.
     pub(crate) fn part(&self, after: &Bookmark) -> Option<(Bookmark, Record)> {
         let value = self.durable.as_ref();
         let value = value.filter(|_| after.is_before(Section::Classic))?;
@@ -376,7 +372,7 @@ impl ClassicGroup {
         Some((Bookmark::of(Section::Classic), record))
     }
 
-    /// Ends all its timers: it is about to be forgotten.
+    /// Cancels all timers before the group is removed.
     pub(crate) fn cancel_timers(&mut self, step: &mut Step<'_>) {
         for member in self.members.values_mut() {
             member.cancel_timer(step);

@@ -1,4 +1,4 @@
-//! How a generation ends and the next one begins.
+//! The rebalance state machine of a classic group.
 
 use std::sync::Arc;
 
@@ -11,12 +11,11 @@ use crate::reply::{Joined, JoinedMember, Reply};
 use crate::step::Step;
 use crate::timers::Timer;
 
-/// How long a rebalance that nobody came to is prolonged at least, whatever its members ask.
+/// The minimum extension of a rebalance that no member has joined, regardless of the members' rebalance timeouts.
 const NOBODY_CAME_MS_MIN: i32 = 1_000;
 
 impl ClassicGroup {
-    /// Begins a rebalance where one can begin, and otherwise ends its joins if that was all that
-    /// was missing.
+    /// Starts a rebalance, or completes the join phase of the current one if all members have joined.
     pub(super) fn rebalance_or_complete(&mut self, step: &mut Step<'_>) {
         match self.state {
             State::Empty | State::CompletingRebalance | State::Stable => {
@@ -26,7 +25,7 @@ impl ClassicGroup {
         }
     }
 
-    /// Begins a rebalance: members that wait for an assignment are to join again.
+    /// Starts a rebalance. Members that are waiting for an assignment must rejoin.
     pub(super) fn prepare_rebalance(&mut self, step: &mut Step<'_>) {
         if self.state == State::CompletingRebalance {
             self.forget_assignments(step);
@@ -73,7 +72,7 @@ impl ClassicGroup {
         self.members.len() == self.joining && self.pending.is_empty()
     }
 
-    /// Ends the joins if all have come. The first rebalance of an empty group always waits.
+    /// Completes the join phase if all members have joined. The initial rebalance always waits out its delay.
     pub(super) fn maybe_complete_join(&mut self, step: &mut Step<'_>) {
         let ready = self.state == State::PreparingRebalance && self.initial.is_none();
         if ready && self.have_all_joined() {
@@ -81,7 +80,7 @@ impl ClassicGroup {
         }
     }
 
-    /// The time to join is over, or that to wait for more members.
+    /// Handles the expiry of the rebalance timeout or the initial rebalance delay.
     pub(crate) fn join_due(&mut self, step: &mut Step<'_>, due: TimerId) {
         if self.join_timer != Some(due) {
             return;
@@ -104,7 +103,7 @@ impl ClassicGroup {
         }
     }
 
-    /// Ends the joins: dynamic members that have not come are out, and the next generation begins.
+    /// Completes the join phase: removes dynamic members that have not rejoined, and starts the next generation.
     pub(super) fn complete_join(&mut self, step: &mut Step<'_>) {
         self.initial = None;
         if let Some(timer) = self.join_timer.take() {
@@ -112,8 +111,7 @@ impl ClassicGroup {
         }
         self.remove_absent(step);
         if !self.elect_joined_leader() && !self.members.is_empty() {
-            // Only static members are left and none came: wait until they do, or their sessions
-            // end.
+            // Only static members remain and none has rejoined. Wait until one does or their sessions expire.
             let again_ms = self.rebalance_timeout_ms().max(NOBODY_CAME_MS_MIN);
             self.set_join_timer(step, again_ms);
             return;
@@ -143,7 +141,7 @@ impl ClassicGroup {
         }
     }
 
-    /// Whether the leader has joined, or another that has took its place.
+    /// Keeps the leader if it has rejoined, and otherwise elects a member that has. Returns `false` if none has.
     fn elect_joined_leader(&mut self) -> bool {
         let has_joined = |id: &Arc<str>| self.members.get(id).is_some_and(|m| m.join.is_some());
         if self.leader.as_ref().is_some_and(has_joined) {
@@ -159,8 +157,8 @@ impl ClassicGroup {
         }
     }
 
-    /// The assignor with most votes among those that all members support. Each votes for the first
-    /// of its own; of several with as many votes, the first by name.
+    /// Selects the protocol with the most votes among those that all members support. Each member votes for its most
+    /// preferred one, and ties go to the first name in sort order.
     pub(super) fn select_protocol(&self) -> Option<Arc<str>> {
         let all = self.members.len();
         let mut votes = std::collections::BTreeMap::<&Arc<str>, usize>::new();
@@ -179,7 +177,7 @@ impl ClassicGroup {
         best.map(|(name, _)| name.clone())
     }
 
-    /// All members, as the leader sees them.
+    /// Returns the member list for the leader's JoinGroup response.
     pub(super) fn joined_members(&self) -> Vec<JoinedMember> {
         let protocol = self.protocol.as_deref();
         let members = self.members.iter();
@@ -192,7 +190,7 @@ impl ClassicGroup {
             .collect()
     }
 
-    /// What a member learns of the present generation.
+    /// Builds a member's JoinGroup response for the current generation.
     pub(super) fn joined(&self, member: &Arc<str>, members: Vec<JoinedMember>) -> Joined {
         Joined {
             generation: self.generation,
@@ -205,9 +203,9 @@ impl ClassicGroup {
         }
     }
 
-    /// Records new ids of static members under the generation that was recorded last. A machine
-    /// that is rebuilt before the next one is recorded would otherwise know them by their old ids,
-    /// and fence them for ever; Kafka does.
+    /// Rewrites the last persisted generation with the new member IDs of static members. Otherwise a coordinator that
+    /// reloads before the next generation is persisted would know only the old IDs and fence these members permanently,
+    /// as Kafka does.
     fn record_new_ids(&mut self, step: &mut Step<'_>) {
         if self.statics.is_empty() {
             return;
@@ -262,7 +260,7 @@ impl ClassicGroup {
         self.sync_timer = Some(step.timers.set(at, Timer::Sync(self.id.clone())));
     }
 
-    /// The time to sync is over: members that have not are out.
+    /// Handles the sync timeout by removing the members that have not sent SyncGroup.
     pub(crate) fn sync_due(&mut self, step: &mut Step<'_>, due: TimerId) {
         if self.sync_timer != Some(due) {
             return;
@@ -278,7 +276,7 @@ impl ClassicGroup {
         self.prepare_rebalance(step);
     }
 
-    /// A member has synced.
+    /// Records that a member has sent SyncGroup.
     pub(super) fn note_synced(&mut self, step: &mut Step<'_>, member: &str) {
         self.unsynced.remove(member);
         if self.unsynced.is_empty() {
@@ -292,7 +290,7 @@ impl ClassicGroup {
         }
     }
 
-    /// Who waits for an assignment is to join again.
+    /// Clears all assignments and fails waiting SyncGroup requests with `REBALANCE_IN_PROGRESS`.
     fn forget_assignments(&mut self, step: &mut Step<'_>) {
         for (id, member) in &mut self.members {
             self.bytes -= member.assignment.len() as u64;
@@ -304,7 +302,7 @@ impl ClassicGroup {
         }
     }
 
-    /// A member's session may have ended.
+    /// Handles a session timer, and removes the member if its session has expired.
     pub(crate) fn session_due(&mut self, step: &mut Step<'_>, id: &Arc<str>, due: TimerId) {
         let Some(member) = self.members.get_mut(id) else {
             return;
@@ -320,7 +318,7 @@ impl ClassicGroup {
         }
     }
 
-    /// An id was given out, and nobody joined with it.
+    /// Expires a pending member ID that was never used to join.
     pub(crate) fn pending_due(&mut self, step: &mut Step<'_>, id: &Arc<str>, due: TimerId) {
         if self.pending.get(id) != Some(&due) {
             return;

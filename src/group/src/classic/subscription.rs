@@ -1,5 +1,5 @@
-//! What consumers tell each other through the classic protocol, as far as Kafka's coordinator
-//! reads it: the topics of a subscription. All its versions begin with version 0's fields.
+//! Extracts topic names from `ConsumerProtocolSubscription` metadata, as Kafka's coordinator does. Every version begins
+//! with the fields of version 0.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,13 +10,12 @@ use tailwater_coordinator::{Reader, RecordError};
 /// The protocol type of consumers.
 pub(crate) const CONSUMER: &str = "consumer";
 
-/// So many names of topics are noted of a group, those that several lists of its members have
-/// counted with each list: some tens of milliseconds. Members that have the same list, as most have,
-/// count once.
+/// The maximum number of topic names parsed for one group, which takes tens of milliseconds. The limit applies to the
+/// sum over all distinct subscription lists, so identical lists count once.
 const NAMES_MAX: usize = 100_000;
 
-/// The topics that metadata of a group's members subscribe to; none if they cannot be read, or are
-/// more than may be noted. It then counts as reading all.
+/// Returns the union of the topics in the members' metadata. Returns `None` if metadata is malformed or exceeds
+/// [`NAMES_MAX`]; the group then counts as subscribed to every topic.
 pub(super) fn topics(metadata: impl Iterator<Item = Bytes>) -> Option<BTreeSet<Arc<str>>> {
     let mut lists: BTreeMap<Bytes, usize> = BTreeMap::new();
     for metadata in metadata {
@@ -47,7 +46,7 @@ pub fn subscribed_topics(metadata: &[u8]) -> impl Iterator<Item = &str> {
     })
 }
 
-/// The names in a member's metadata, as they stand there, and how many.
+/// Returns the encoded topic list in a member's metadata, and the number of names in it.
 fn names(metadata: &Bytes) -> Result<(Bytes, usize), RecordError> {
     let mut reader = Reader::new(metadata);
     let _version = reader.i16()?;
@@ -55,7 +54,7 @@ fn names(metadata: &Bytes) -> Result<(Bytes, usize), RecordError> {
     let from = metadata.len() - reader.rest();
     for _ in 0..count {
         let len = usize::try_from(reader.i16()?).map_err(|_| RecordError::Malformed {
-            what: "a string that is null",
+            what: "null string",
         })?;
         reader.take(len)?;
     }
@@ -67,11 +66,11 @@ fn names(metadata: &Bytes) -> Result<(Bytes, usize), RecordError> {
     Ok((metadata.slice(from..upto), count))
 }
 
-/// What a name takes besides itself, where it is noted.
+/// The memory overhead of one stored topic name.
 pub(super) const NAME_BYTES: u64 = 64;
 
-/// What noting the topics of one of these assignors' metadata takes at most. A name takes two bytes
-/// of the metadata at least; what is no consumer's metadata may be taken for more than it is.
+/// Returns an upper bound on the memory needed to store the topics of any one of these protocols. Each name takes at
+/// least two bytes of metadata. The bound may be too high for metadata of other protocol types.
 pub(super) fn bytes_max(protocols: &[(Arc<str>, Bytes)]) -> u64 {
     let names = protocols.iter().map(|(_, metadata)| {
         let mut reader = Reader::new(metadata);

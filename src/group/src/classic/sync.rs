@@ -1,4 +1,4 @@
-//! SyncGroup, Heartbeat and LeaveGroup.
+//! SyncGroup, Heartbeat and LeaveGroup handling for classic groups.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,11 +12,11 @@ use crate::reply::{MemberResult, Reply, Synced};
 use crate::request::{Heartbeat, LeaveGroup, LeavingMember, SyncGroup};
 use crate::step::Step;
 
-/// A record besides its texts and members: version, lengths, generation, time.
+/// The fixed size of a group record: version, lengths, generation and timestamp.
 const RECORD_BYTES: u64 = 24;
 
 impl ClassicGroup {
-    /// Handles a sync. The reply waits for the leader's.
+    /// Handles SyncGroup. The reply is deferred until the leader has sent the assignment.
     pub(crate) fn sync(&mut self, step: &mut Step<'_>, to: ReplyTo, sync: &SyncGroup) {
         if let Err(error) = self.validate_sync(sync) {
             return step.reply(to, Reply::Synced(Err(error)));
@@ -62,7 +62,7 @@ impl ClassicGroup {
         let Some(member) = self.members.get_mut(&sync.member) else {
             return;
         };
-        // It asks again: whoever asked before has given up.
+        // A retried SyncGroup supersedes the member's earlier one.
         member.refuse_sync(step, GroupError::RebalanceInProgress);
         member.sync = Some(to);
         step.park(to);
@@ -71,8 +71,7 @@ impl ClassicGroup {
         }
     }
 
-    /// How much more it takes with what the leader assigns: in its members, and in the record that
-    /// takes the place of the last one.
+    /// Returns the additional memory that the leader's assignment needs, in the members and in the new group record.
     fn growth_by(&self, sync: &SyncGroup) -> u64 {
         let assigned = sync.assignments.iter().map(|(_, share)| share.len() as u64);
         let assigned: u64 = assigned.sum();
@@ -91,8 +90,8 @@ impl ClassicGroup {
         assigned.saturating_sub(before) + record.saturating_sub(self.durable_bytes())
     }
 
-    /// The leader has assigned: everybody that waits gets its share, nothing if the leader forgot
-    /// it.
+    /// Stores the leader's assignment and completes all waiting SyncGroup requests. A member that the leader omitted
+    /// gets an empty assignment.
     fn assign(&mut self, step: &mut Step<'_>, assignments: &[(Arc<str>, Bytes)]) {
         let shares: BTreeMap<&Arc<str>, &Bytes> = assignments.iter().map(|(m, a)| (m, a)).collect();
         for (id, member) in &mut self.members {
@@ -113,7 +112,7 @@ impl ClassicGroup {
                 ..template.clone()
             };
             step.answer(to, Reply::Synced(Ok(synced)));
-            // Its session stood still while it waited.
+            // Restart the session, which could not expire while the member was waiting.
             member.touch(step, &self.id, id, member.session_timeout_ms);
         }
     }
@@ -126,7 +125,7 @@ impl ClassicGroup {
         }
     }
 
-    /// Handles a heartbeat.
+    /// Handles a Heartbeat request.
     pub(crate) fn heartbeat(
         &mut self,
         step: &mut Step<'_>,
@@ -144,21 +143,21 @@ impl ClassicGroup {
         }
     }
 
-    /// A member has shown itself.
+    /// Extends a member's session.
     fn touch_session(&mut self, step: &mut Step<'_>, member: &Arc<str>) {
         if let Some(found) = self.members.get_mut(member) {
             found.touch(step, &self.id, member, found.session_timeout_ms);
         }
     }
 
-    /// A member has committed. That keeps its session, except while it is to sync.
+    /// Treats an offset commit as a heartbeat, except in CompletingRebalance.
     pub(crate) fn note_commit(&mut self, step: &mut Step<'_>, member: &Arc<str>) {
         if matches!(self.state, State::Stable | State::PreparingRebalance) {
             self.touch_session(step, member);
         }
     }
 
-    /// Handles a leave, of each member in turn; the others rebalance once.
+    /// Handles LeaveGroup for each listed member, and triggers at most one rebalance.
     pub(crate) fn leave(&mut self, step: &mut Step<'_>, leave: &LeaveGroup) -> Vec<MemberResult> {
         let results: Vec<MemberResult> = leave
             .members
@@ -179,7 +178,7 @@ impl ClassicGroup {
         results
     }
 
-    /// An administrator may name a static member without its present id.
+    /// Removes one member. An admin client may identify a static member by its instance ID alone.
     fn leave_one(
         &mut self,
         step: &mut Step<'_>,

@@ -11,14 +11,14 @@ mod limits;
 fn synced(rig: &mut Rig, to: ReplyTo) -> Bytes {
     match rig.replies.remove(&to) {
         Some(Reply::Synced(Ok(synced))) => synced.assignment,
-        other => panic!("no sync: {other:?}"),
+        other => panic!("expected a successful SyncGroup reply, got {other:?}"),
     }
 }
 
 fn sync_error(rig: &mut Rig, request: SyncGroup) -> GroupError {
     match rig.ask(Request::Sync(request)) {
         Reply::Synced(Err(error)) => error,
-        other => panic!("no refusal: {other:?}"),
+        other => panic!("expected an error reply, got {other:?}"),
     }
 }
 
@@ -73,7 +73,7 @@ fn the_first_rebalance_waits_longer_for_each_member_up_to_the_rebalance_timeout(
         asked.push(rig.send(Request::Join(short())));
         assert!(rig.replies.is_empty());
     }
-    // 3 s, 3 s more, and the last of the 7 s.
+    // The delays are 3 s, 3 s, and the last second of the 7 s rebalance timeout.
     rig.pass(1_999);
     assert!(rig.replies.is_empty());
     rig.pass(1);
@@ -104,7 +104,7 @@ fn a_member_that_comes_later_makes_the_others_join_again() {
         .into_iter()
         .map(|to| rig.joined(to).members.len())
         .sum();
-    assert_eq!(leaders, 3, "the old leader leads, and sees three members");
+    assert_eq!(leaders, 3, "the previous leader must stay leader and see three members");
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn who_does_not_join_in_time_is_out() {
     let mut rig = Rig::eager();
     let (ids, generation) = rig.stable("g", 3);
     let to = rig.send(Request::Join(join("g", &ids[0])));
-    // The others show themselves, but do not join.
+    // The other members send heartbeats but do not rejoin.
     for _ in 0..4 {
         rig.pass(7_000);
         for id in &ids[1..] {
@@ -239,16 +239,16 @@ fn a_static_member_comes_back_without_a_rebalance() {
     assert_eq!(back.generation, 1, "no rebalance");
     assert!(
         back.skip_assignment && back.members.len() == 2,
-        "it leads, and need not assign"
+        "the returning leader must skip the assignment"
     );
     assert_ne!(back.member, joined[old].member);
     let to = rig.send(Request::Sync(sync("g", 1, &back.member, &[])));
     assert_eq!(
         synced(&mut rig, to),
         joined[old].member.as_bytes(),
-        "what it had"
+        "the member must keep its previous assignment"
     );
-    // Its other self is fenced.
+    // The previous member ID is fenced.
     let fenced = crate::Heartbeat {
         instance: Some(at.into()),
         ..heartbeat("g", 1, &joined[old].member)
@@ -257,7 +257,7 @@ fn a_static_member_comes_back_without_a_rebalance() {
     assert_eq!(reply, Reply::Heartbeat(Err(GroupError::FencedInstanceId)));
     let (error, _) = rig.refused_join(static_join("g", &joined[old].member, at));
     assert_eq!(error, GroupError::FencedInstanceId);
-    // A client that cannot skip the assignment is told that its other self leads.
+    // A client that cannot skip the assignment is told that its previous member ID is the leader.
     let plain = JoinGroup {
         can_skip_assignment: false,
         ..static_join("g", "", at)
@@ -318,12 +318,12 @@ fn an_administrator_removes_a_static_member_by_its_instance_alone() {
     rig.pass(0);
     rig.joined(to);
     let Reply::Left(Ok(left)) = rig.ask(Request::Leave(leave("g", "", Some("a")))) else {
-        panic!("no leave");
+        panic!("expected a successful LeaveGroup reply");
     };
     assert_eq!(left[0].result, Ok(()));
     assert_eq!(rig.state("g"), "Empty");
     let Reply::Left(Ok(left)) = rig.ask(Request::Leave(leave("g", "", Some("a")))) else {
-        panic!("no leave");
+        panic!("expected a successful LeaveGroup reply");
     };
     assert_eq!(left[0].result, Err(GroupError::UnknownMemberId));
 }
@@ -342,7 +342,7 @@ fn the_assignor_with_most_votes_among_those_of_all_is_chosen() {
     assert_eq!(error, GroupError::InconsistentGroupProtocol);
     rig.pass(0);
     for to in asked {
-        // Two vote for b: c is not everybody's.
+        // Two members vote for b, because not every member supports c.
         let joined = rig.joined(to);
         assert_eq!(joined.protocol_name.as_deref(), Some("b"));
         assert_eq!(joined.protocol_type.as_deref(), Some("connect"));
@@ -472,7 +472,7 @@ fn a_restart_keeps_the_last_generation_that_was_assigned() {
     assert_eq!(
         rig.beat("g", generation, &ids[0]),
         Ok(()),
-        "sessions begin anew"
+        "session timers must restart after a reload"
     );
     rig.pass(1);
     assert_eq!(
@@ -510,7 +510,7 @@ fn listing_and_describing_show_what_kafka_shows() {
     let (ids, _) = rig.stable("g", 1);
     rig.member_id("h");
     let Reply::Described(Ok(group)) = rig.ask(Request::Describe("g".into())) else {
-        panic!("no description");
+        panic!("expected a group description");
     };
     assert_eq!(
         (group.state, &*group.protocol, &*group.protocol_type),
@@ -526,7 +526,7 @@ fn listing_and_describing_show_what_kafka_shows() {
         };
         match rig.ask(Request::List(filters)) {
             Reply::Listed(groups) => groups.into_iter().map(|g| g.group).collect::<Vec<_>>(),
-            other => panic!("no list: {other:?}"),
+            other => panic!("expected a ListGroups reply, got {other:?}"),
         }
     };
     let all: [Arc<str>; 2] = ["g".into(), "h".into()];

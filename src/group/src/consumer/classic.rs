@@ -1,10 +1,9 @@
-//! Members that still speak the classic protocol in a group of the new one.
+//! Classic-protocol members of a consumer-protocol (KIP-848) group.
 //!
-//! Such a member joins when its heartbeat tells it to, and gets a step of its own each time: its
-//! generation is its epoch, and its assignment is what it has, in the form that consumers of the
-//! classic protocol give each other.
+//! Such a member rejoins when a heartbeat response tells it to, and each join advances its reconciliation by one step.
+//! Its generation is its member epoch, and its assignment is encoded as a `ConsumerProtocolAssignment`.
 //!
-//! Source: Kafka's `classicGroupJoinToConsumerGroup` and its neighbours.
+//! Source: Kafka's `classicGroupJoinToConsumerGroup` and related methods.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,11 +22,11 @@ use crate::records::{ClassicMetadata, ConsumerMemberValue};
 use crate::reply::{Joined, MemberResult, Synced};
 use crate::request::{Heartbeat, JoinGroup, LeaveGroup, SyncGroup};
 
-/// The only protocol type that may join such a group.
+/// The only protocol type that may join a consumer-protocol group.
 const CONSUMER: &str = "consumer";
 
 impl ConsumerGroup {
-    /// JoinGroup. It never waits for others.
+    /// Handles JoinGroup, without waiting for other members.
     pub(crate) fn join(
         &mut self,
         context: &Context<'_>,
@@ -140,8 +139,8 @@ impl ConsumerGroup {
             }
         }
         let member = self.members.get(id).cloned();
-        // Who was fenced and does not know it still reads what others may have by now. Kafka lets it
-        // in; here it has to let go first.
+        // A member that was fenced without noticing may own partitions that have been reassigned. Kafka admits it, but
+        // here it must give them up first.
         if member.is_none() && !subscription.owned.is_empty() {
             return Err(GroupError::UnknownMemberId);
         }
@@ -151,7 +150,7 @@ impl ConsumerGroup {
         })
     }
 
-    /// Whether the join takes the place of the last member of the new protocol.
+    /// Returns whether the join replaces the last consumer-protocol member, so that the group is downgraded.
     fn is_last_but_for(&self, request: &JoinGroup, context: &Context<'_>) -> bool {
         let held = request
             .instance
@@ -169,7 +168,7 @@ impl ConsumerGroup {
                 .all(|other| other.id == *holder || other.is_classic())
     }
 
-    /// SyncGroup. It never waits for others.
+    /// Handles SyncGroup, without waiting for other members.
     pub(crate) fn sync(
         &mut self,
         context: &Context<'_>,
@@ -205,7 +204,7 @@ impl ConsumerGroup {
         })
     }
 
-    /// Heartbeat: says when the member has to join again, for more or for less.
+    /// Handles Heartbeat. Returns `REBALANCE_IN_PROGRESS` if the member must rejoin to receive or revoke partitions.
     pub(crate) fn classic_heartbeat(
         &mut self,
         context: &Context<'_>,
@@ -234,7 +233,7 @@ impl ConsumerGroup {
         Err(GroupError::RebalanceInProgress)
     }
 
-    /// Whether others still have something of the member's target.
+    /// Returns whether other members still own partitions in this member's target assignment.
     fn waits_for_others(&self, member: &Member) -> bool {
         let target = self.targets.get(&member.id).into_iter().flatten();
         let mut partitions = target.flat_map(|(topic, list)| list.iter().map(|it| (*topic, *it)));
@@ -245,7 +244,7 @@ impl ConsumerGroup {
         })
     }
 
-    /// LeaveGroup.
+    /// Handles LeaveGroup.
     pub(crate) fn classic_leave(
         &mut self,
         context: &Context<'_>,
@@ -287,7 +286,7 @@ impl ConsumerGroup {
         }
     }
 
-    /// The member of the classic protocol that a request comes from.
+    /// Looks up the classic-protocol member that sent a request, and validates its instance ID and generation.
     fn classic_member(
         &self,
         id: &Arc<str>,
@@ -310,10 +309,10 @@ impl ConsumerGroup {
     }
 }
 
-/// What a member of the classic protocol told.
+/// Returns the classic-protocol metadata of a member that uses that protocol.
 fn classic_of(member: &Member) -> &ClassicMetadata {
     let classic = member.told.classic.as_ref();
-    classic.expect("the member speaks the classic protocol")
+    classic.expect("member must use the classic protocol")
 }
 
 fn joined(member: &Member) -> Joined {
@@ -329,7 +328,7 @@ fn joined(member: &Member) -> Joined {
     }
 }
 
-/// What a member has, for a consumer of the classic protocol.
+/// Encodes a member's current assignment as a `ConsumerProtocolAssignment`.
 pub(super) fn embedded_assignment(member: &Member, topics: &dyn Topics) -> Bytes {
     let lists = member.assigned.iter();
     let lists = lists.map(|(topic, partitions)| (topic, partitions.keys().copied().collect()));
@@ -340,14 +339,14 @@ pub(super) fn embedded_assignment(member: &Member, topics: &dyn Topics) -> Bytes
     EmbeddedAssignment::encode(version_of(member), &partitions)
 }
 
-/// The version that a member's subscription has: 0 if it cannot be read.
+/// Returns the version of a member's subscription, or 0 if it cannot be decoded.
 fn version_of(member: &Member) -> i16 {
     let metadata = classic_of(member).protocols.first();
     let version = metadata.and_then(|(_, bytes)| embedded::version(&mut Reader::new(bytes)).ok());
     version.unwrap_or(0)
 }
 
-/// Partitions by their topics' ids, where the topics exist.
+/// Resolves topic names to IDs, omitting topics that do not exist.
 fn owned(topics: &dyn Topics, named: &NamedPartitions) -> Vec<(Uuid, Vec<i32>)> {
     named
         .iter()
@@ -360,7 +359,7 @@ fn told_by(
     subscription: &Subscription,
     before: &ConsumerMemberValue,
 ) -> ConsumerMemberValue {
-    // A request's bytes are part of its frame, and a name counts where it stands first.
+    // Copy the metadata so that it does not keep the request frame alive. The first of duplicate names wins.
     let mut protocols: Vec<(Arc<str>, Bytes)> = Vec::with_capacity(request.protocols.len());
     for (name, metadata) in &request.protocols {
         if protocols.iter().all(|(known, _)| known != name) {

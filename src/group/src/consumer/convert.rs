@@ -1,4 +1,4 @@
-//! The way between the protocols, while members live and offsets stay.
+//! Online conversion of a group between the classic and consumer protocols, preserving members and offsets.
 //!
 //! Source: Kafka's `ConsumerGroup.fromClassicGroup` and `ClassicGroup.fromConsumerGroup`.
 
@@ -18,17 +18,17 @@ use crate::assignor::Partitions;
 use crate::error::GroupError;
 use crate::records::{ClassicMetadata, ConsumerMemberValue};
 
-/// A classic group, as far as it crosses over.
+/// The state of a classic group that a migration preserves.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ClassicState {
     pub(crate) group: Arc<str>,
     pub(crate) generation: i32,
-    /// The assignor that all members have; empty if there is none.
+    /// The selected protocol, or empty if there is none.
     pub(crate) protocol: Arc<str>,
     pub(crate) members: Vec<ClassicStateMember>,
 }
 
-/// A member of a classic group, as far as it crosses over.
+/// The state of a classic group member that a migration preserves.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ClassicStateMember {
     pub(crate) id: Arc<str>,
@@ -48,9 +48,8 @@ fn refused(group: &str, why: &str) -> GroupError {
 }
 
 impl ConsumerGroup {
-    /// A group of the new protocol in place of a classic one: everybody has what it had, at the
-    /// classic group's generation. Its records are written; the classic group's tombstone is the
-    /// caller's.
+    /// Converts a classic group to the consumer protocol. Members keep their assignments, and the generation becomes
+    /// the epoch. Emits the new group's records; the caller writes the classic group's tombstone.
     pub(crate) fn from_classic(
         context: &Context<'_>,
         state: &ClassicState,
@@ -83,8 +82,8 @@ impl ConsumerGroup {
         Ok(group)
     }
 
-    /// The classic group that this one becomes, without those that leave. Tombstones of all that
-    /// this group has are written; the classic group's record is the caller's.
+    /// Converts this group to a classic group without the members in `leaving`. Emits tombstones for all of this
+    /// group's records; the caller writes the classic group's record.
     pub(crate) fn to_classic(
         &self,
         context: &Context<'_>,
@@ -120,7 +119,7 @@ impl ConsumerGroup {
     }
 }
 
-/// The assignor that most members like best among those that all have.
+/// Selects the most preferred protocol among those that all members support.
 fn common_protocol(members: &[ClassicStateMember]) -> Arc<str> {
     let mut known: BTreeMap<&Arc<str>, usize> = BTreeMap::new();
     for (name, _) in members.iter().flat_map(|member| &member.protocols) {
@@ -137,8 +136,8 @@ fn common_protocol(members: &[ClassicStateMember]) -> Arc<str> {
     chosen.map_or_else(|| Arc::from(""), |(name, _)| name.clone())
 }
 
-/// A member with what it had in the classic group. What another was given already it does not get:
-/// the rebalance that follows settles it.
+/// Converts a classic member, keeping its assignment. Partitions already in `given` belong to another member and are
+/// skipped; the following rebalance resolves the conflict.
 fn crossing(
     context: &Context<'_>,
     state: &ClassicState,
@@ -167,7 +166,7 @@ fn crossing(
         let Some(topic) = context.topics.by_name(name).filter(|_| is_subscribed) else {
             continue;
         };
-        // A leader may have given out what there is not.
+        // The leader may have assigned partitions that do not exist.
         let partitions = partitions.iter().copied();
         for partition in partitions.filter(|it| (0..topic.partitions).contains(it)) {
             if given.insert((topic.id, partition)) {

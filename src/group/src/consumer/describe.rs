@@ -1,4 +1,4 @@
-//! What others may ask about a group: descriptions, and whether offsets may be read or written.
+//! Read-only queries of a consumer-protocol group: descriptions, and validation of offset commits and fetches.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,12 +14,12 @@ use crate::reply::{ConsumerDescription, ConsumerMember, TopicAssignment};
 use crate::request::CommitOffsets;
 
 impl ConsumerGroup {
-    /// How many members it has.
+    /// Returns the number of members.
     pub(crate) fn members(&self) -> usize {
         self.members.len()
     }
 
-    /// ConsumerGroupDescribe.
+    /// Returns the group's ConsumerGroupDescribe entry.
     pub(crate) fn describe(
         &self,
         topics: &dyn Topics,
@@ -62,8 +62,8 @@ impl ConsumerGroup {
         }
     }
 
-    /// Refuses an offset from who is not where the coordinator has it. An older epoch will do for a
-    /// partition that the member has had since then.
+    /// Validates the member epoch of an offset commit. An older epoch is accepted for a partition that the member has
+    /// owned since that epoch.
     pub(crate) fn check_commit(
         &self,
         commit: &CommitOffsets,
@@ -93,7 +93,7 @@ impl ConsumerGroup {
         Err(stale(member))
     }
 
-    /// Refuses to tell offsets to a member that is not where the coordinator has it.
+    /// Validates the member ID and epoch of an offset fetch.
     pub(crate) fn check_fetch(&self, member: Option<&str>, epoch: i32) -> Result<(), GroupError> {
         if member.is_none() && epoch < 0 {
             return Ok(());

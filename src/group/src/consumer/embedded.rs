@@ -1,4 +1,4 @@
-//! What consumers of the classic protocol tell each other through the coordinator: Java's
+//! The subscription and assignment messages that classic consumers exchange through the coordinator: Java's
 //! `ConsumerProtocol`, versions 0 to 3.
 
 use std::sync::Arc;
@@ -6,13 +6,13 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes, BytesMut};
 use tailwater_coordinator::{Reader, RecordError};
 
-/// The newest version; later ones begin like it.
+/// The newest known version. Later versions only append fields.
 const VERSION_MAX: i16 = 3;
 
-/// Partitions under their topics' names.
+/// Partitions by topic name.
 pub(super) type NamedPartitions = Vec<(Arc<str>, Vec<i32>)>;
 
-/// What a consumer wants, and what it has.
+/// A classic consumer's subscribed topics and owned partitions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Subscription {
     pub(super) topics: Vec<Arc<str>>,
@@ -20,8 +20,7 @@ pub(super) struct Subscription {
     pub(super) rack: Option<Arc<str>>,
 }
 
-/// The elements that may still be decoded. A request's element limit does not see inside these byte strings, where
-/// a name of two bytes costs an allocation.
+/// Skips a nullable byte field and returns its length.
 #[derive(Debug)]
 pub(super) struct ElementBudget {
     names: usize,
@@ -29,7 +28,7 @@ pub(super) struct ElementBudget {
 }
 
 impl ElementBudget {
-    /// Creates the budget for one member's subscription.
+    /// A classic consumer's assignment.
     pub(super) fn for_member() -> Self {
         Self {
             names: 100_000,
@@ -37,7 +36,7 @@ impl ElementBudget {
         }
     }
 
-    /// Creates the budget for the subscriptions and assignments of all members of a group that is upgraded.
+    /// Whether the assignor attached user data.
     pub(super) fn for_group() -> Self {
         Self {
             names: 250_000,
@@ -46,7 +45,7 @@ impl ElementBudget {
     }
 }
 
-/// Reads an array's length and subtracts it from `left`.
+/// Decodes an assignment. Empty input is an empty assignment.
 fn charged_count(reader: &mut Reader<'_>, left: &mut usize) -> Result<usize, RecordError> {
     let count = reader.count()?;
     *left = left.checked_sub(count).ok_or(RecordError::Malformed {
@@ -67,17 +66,17 @@ fn named_partitions(
     })
 }
 
-/// Reads the version that a subscription or an assignment begins with.
+/// Encodes an assignment in `version`, the version of the recipient's subscription.
 pub(super) fn version(reader: &mut Reader<'_>) -> Result<i16, RecordError> {
     match reader.i16()? {
         negative if negative < 0 => Err(RecordError::Malformed {
-            what: "an embedded version",
+            what: "consumer protocol version",
         }),
         version => Ok(version.min(VERSION_MAX)),
     }
 }
 
-/// The length of bytes that may be absent, and passes over them.
+/// Encodes a version 1 subscription.
 fn nullable_bytes(reader: &mut Reader<'_>) -> Result<usize, RecordError> {
     match usize::try_from(reader.i32()?) {
         Err(_) => Ok(0),

@@ -1,8 +1,7 @@
-//! A group: its members, what each is to have and has, and the epochs by which they agree.
+//! The state of a consumer-protocol group: members, target and current assignments, and epochs.
 //!
-//! What is here is what the records say, but for the deadlines and the version of topics that the
-//! group has last looked at. Every change is applied and written in one place, so that
-//! [`ConsumerGroup::replay`] of the records makes the same group.
+//! Except for timers and cached topic metadata, all state is derived from records. Each change is applied and emitted
+//! in one place, so [`ConsumerGroup::replay`] rebuilds the same group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -30,36 +29,36 @@ use crate::timers::Timer;
 #[derive(Debug)]
 pub(crate) struct ConsumerGroup {
     pub(super) id: Arc<str>,
-    /// Rises with each change of members, subscriptions or topics.
+    /// The group epoch, bumped on every change of members, subscriptions or subscribed topics.
     pub(super) epoch: i32,
-    /// Of the topics that the group is subscribed to, as they were at `epoch`.
+    /// The hash of the subscribed topics' metadata at `epoch`.
     pub(super) metadata_hash: i64,
-    /// The epoch that the targets were computed for.
+    /// The group epoch for which the target assignment was computed.
     pub(super) target_epoch: i32,
     pub(super) members: BTreeMap<Arc<str>, Member>,
-    /// Static members by their instance ids.
+    /// Member IDs by instance ID.
     pub(super) statics: BTreeMap<Arc<str>, Arc<str>>,
     pub(super) targets: BTreeMap<Arc<str>, Partitions>,
-    /// Who has a partition, or has still to let go of it.
+    /// The member that owns each partition, including partitions pending revocation.
     pub(super) owners: BTreeMap<(Uuid, i32), Arc<str>>,
     /// The matches of each regular expression in use, by [`Member::regex`].
     pub(super) regexes: BTreeMap<Arc<str>, RegexValue>,
     /// The metadata version of each entry of `regexes`. Not persisted: versions restart with the broker.
     pub(super) regex_versions: BTreeMap<Arc<str>, u64>,
     pub(super) timers: Timers,
-    /// The version of topics that the subscriptions were last compared with.
+    /// The metadata version against which the subscriptions were last checked.
     pub(super) topics_seen: Option<u64>,
-    /// How many partitions each topic had that the targets were computed from. Empty until they are,
-    /// in a group that was read from its records.
+    /// Each topic's partition count when the target assignment was computed. Empty after a load, until the next
+    /// computation.
     pub(super) reads: BTreeMap<Uuid, i32>,
-    /// The machine's timer for the next of `timers`.
+    /// The coordinator timer for the earliest deadline in `timers`.
     pub(crate) timer: Option<TimerId>,
-    /// What members, targets and expressions take, about.
+    /// The estimated memory usage of members, targets and regular expressions.
     bytes: u64,
 }
 
 impl ConsumerGroup {
-    /// A group without members.
+    /// Creates an empty group.
     pub(crate) fn new(id: Arc<str>) -> ConsumerGroup {
         ConsumerGroup {
             id,
@@ -80,19 +79,19 @@ impl ConsumerGroup {
         }
     }
 
-    /// What it takes, about.
+    /// Returns the estimated memory usage in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         group_bytes(&self.id) + self.members.len() as u64 * MEMBER_BYTES + self.bytes
     }
 
-    /// What members, targets and expressions take, about, without that member.
+    /// Returns the estimated size of members, targets and regular expressions, excluding the given member's metadata.
     pub(crate) fn bytes_beside(&self, member: &str, instance: Option<&Arc<str>>) -> u64 {
         let holder = instance.and_then(|instance| self.statics.get(instance));
         let found = self.members.get(holder.map_or(member, |id| id));
         self.bytes - found.map_or(0, |member| told_bytes(&member.id, &member.told))
     }
 
-    /// The group for ListGroups.
+    /// Returns the group's ListGroups entry.
     pub(crate) fn listed(&self) -> Listed {
         Listed {
             group: self.id.clone(),
@@ -102,7 +101,7 @@ impl ConsumerGroup {
         }
     }
 
-    /// Sets the machine's timer for what is due next.
+    /// Reschedules the coordinator timer for the group's earliest deadline.
     pub(crate) fn rearm(&mut self, step: &mut Step<'_>) {
         let next = self.timers.next();
         if self.timer.map(TimerId::at) == next {
@@ -119,7 +118,7 @@ impl ConsumerGroup {
         self.members.is_empty()
     }
 
-    /// Kafka's name of the state.
+    /// Returns Kafka's name for the group's state.
     pub(crate) fn state(&self) -> &'static str {
         if self.members.is_empty() {
             "Empty"
@@ -136,7 +135,7 @@ impl ConsumerGroup {
         }
     }
 
-    /// Whether a member is subscribed to the topic.
+    /// Returns whether any member subscribes to the topic.
     pub(crate) fn is_subscribed_to(&self, topic: &str) -> bool {
         let is_named = |name: &[Arc<str>]| name.binary_search_by(|it| (**it).cmp(topic)).is_ok();
         self.members
@@ -145,12 +144,12 @@ impl ConsumerGroup {
             || self.regexes.values().any(|regex| is_named(&regex.topics))
     }
 
-    /// When something is due next.
+    /// Returns the group's earliest deadline.
     pub(crate) fn next_deadline(&self) -> Option<Duration> {
         self.timers.next()
     }
 
-    /// Starts the deadlines, once all records have been replayed.
+    /// Starts the members' timers after all records have been replayed.
     pub(crate) fn loaded(&mut self, moment: &Moment, config: &GroupConfig) {
         for member in self.members.values() {
             let session = match &member.told.classic {
@@ -167,7 +166,7 @@ impl ConsumerGroup {
         }
     }
 
-    /// The assignor that most members ask for; the first of the broker's where none does.
+    /// Returns the assignor that most members request, or the first configured one if none does.
     pub(super) fn assignor(&self, config: &GroupConfig) -> Assignor {
         let mut votes: BTreeMap<Assignor, usize> = BTreeMap::new();
         for member in self.members.values() {
@@ -184,7 +183,7 @@ impl ConsumerGroup {
             .map_or(first, |(assignor, _)| assignor)
     }
 
-    /// The names of all topics that a member is subscribed to.
+    /// Returns the names of all topics that any member subscribes to.
     pub(super) fn subscribed_names(&self) -> BTreeSet<&str> {
         let named = self
             .members
@@ -194,13 +193,13 @@ impl ConsumerGroup {
         named.chain(matched).map(|name| &**name).collect()
     }
 
-    /// How many members use a regular expression.
+    /// Returns the number of members that use a regular expression.
     pub(super) fn users_of(&self, regex: &str) -> usize {
         let used = self.members.values().filter_map(Member::regex);
         used.filter(|used| ***used == *regex).count()
     }
 
-    // What the log says, applied. Everything that changes a group goes through these.
+    // The `apply_*` methods apply one record to the in-memory state. Every change to the group goes through them.
 
     pub(super) fn apply_told(&mut self, id: &Arc<str>, told: ConsumerMemberValue) {
         self.bytes += told_bytes(id, &told);
@@ -251,7 +250,7 @@ impl ConsumerGroup {
         }
     }
 
-    /// Puts a member in place of the one of its id, with what it has.
+    /// Replaces a member and updates the ownership of its partitions.
     pub(super) fn apply_current(&mut self, member: Member) {
         self.bytes += told_bytes(&member.id, &member.told);
         if let Some(before) = self.members.remove(&member.id) {
@@ -294,7 +293,7 @@ impl ConsumerGroup {
         self.bytes -= old.map_or(0, |old| regex_bytes(regex, &old));
     }
 
-    // The same, and written.
+    // The `set_*` methods apply a change and emit its record.
 
     pub(super) fn set_epoch(&mut self, epoch: i32, out: &mut Vec<Record>) {
         self.epoch = epoch;
@@ -331,7 +330,7 @@ impl ConsumerGroup {
         self.apply_regex(regex, Some(value));
     }
 
-    /// Forgets a regular expression that nobody uses any more.
+    /// Removes a regular expression's matches if no member uses it any more.
     pub(super) fn drop_regex(&mut self, regex: &Arc<str>, out: &mut Vec<Record>) {
         if self.users_of(regex) == 0 && self.regexes.contains_key(regex) {
             self.apply_regex(regex, None);
@@ -339,7 +338,7 @@ impl ConsumerGroup {
         }
     }
 
-    /// Removes a member and what was meant for it.
+    /// Removes a member and its target assignment, and emits their tombstones.
     pub(super) fn remove(&mut self, id: &Arc<str>, out: &mut Vec<Record>) {
         let (group, member) = (self.id.clone(), id.clone());
         out.push(
@@ -361,7 +360,7 @@ impl ConsumerGroup {
         out.push(Key::ConsumerMember { group, member }.tombstone());
     }
 
-    // Records of what is.
+    // Builders for the records of the current state.
 
     fn regex_key(&self, regex: &Arc<str>) -> Key {
         Key::Regex {
@@ -412,12 +411,12 @@ impl ConsumerGroup {
         key.record(member.current().encode())
     }
 
-    /// Records that make the group out of nothing.
+    /// Emits the records that rebuild the group.
     pub(crate) fn snapshot(&self, out: &mut Vec<Record>) {
         out.extend(self.parts(&Bookmark::start()).map(|(_, record)| record));
     }
 
-    /// The same, behind a place.
+    /// Returns the group's snapshot records after the position `after`.
     pub(crate) fn parts(&self, after: &Bookmark) -> impl Iterator<Item = (Bookmark, Record)> {
         use Section::{Current, Epoch, Regex, Target, TargetEpoch, Told};
         let told = after.rest(Told, &self.members);
@@ -440,7 +439,7 @@ impl ConsumerGroup {
         members.chain(targets).chain(target_epoch).chain(current)
     }
 
-    /// Tombstones of all that [`ConsumerGroup::snapshot`] writes, the group's own last.
+    /// Emits a tombstone for each record of [`ConsumerGroup::snapshot`], with the group's own last.
     pub(crate) fn tombstones(&self, out: &mut Vec<Record>) {
         let group = || self.id.clone();
         for member in self.members.keys().cloned() {
@@ -477,10 +476,9 @@ impl ConsumerGroup {
         out.push(Key::ConsumerGroup { group: group() }.tombstone());
     }
 
-    /// Takes a record of the group, in the order of the log. Says whether the group is gone.
+    /// Applies the group's next record from the log. Returns whether the group was deleted.
     ///
-    /// Compaction may have taken older records away, so a record may come before the one that
-    /// says what it is about.
+    /// Compaction may have removed older records, so a record can precede the one that defines its member or group.
     pub(crate) fn replay(&mut self, key: &Key, value: Option<&[u8]>) -> Result<bool, RecordError> {
         match (key, value) {
             (Key::ConsumerGroup { .. }, Some(value)) => {
@@ -530,9 +528,9 @@ impl ConsumerGroup {
         Ok(false)
     }
 
-    /// Panics if the group contradicts itself.
+    /// Panics if an invariant is violated.
     pub(crate) fn check_invariants(&self) {
-        assert!(self.target_epoch <= self.epoch, "a target of later");
+        assert!(self.target_epoch <= self.epoch, "target epoch exceeds the group epoch");
         let members: u64 = self
             .members
             .values()
@@ -545,10 +543,10 @@ impl ConsumerGroup {
             .map(|(regex, value)| regex_bytes(regex, value))
             .sum();
         let owned = PARTITION_BYTES * self.owners.len() as u64;
-        assert_eq!(self.bytes, members + targets + regexes + owned, "bytes");
+        assert_eq!(self.bytes, members + targets + regexes + owned, "memory accounting of the group is wrong");
         let mut owned = 0;
         for member in self.members.values() {
-            assert!(member.epoch <= self.epoch, "{} of later", member.id);
+            assert!(member.epoch <= self.epoch, "epoch of member {} exceeds the group epoch", member.id);
             for lists in [&member.assigned, &member.to_revoke] {
                 for (topic, partitions) in lists {
                     assert!(!partitions.is_empty());
@@ -563,23 +561,23 @@ impl ConsumerGroup {
                 assert_eq!(self.statics.get(instance), Some(&member.id));
             }
         }
-        assert_eq!(owned, self.owners.len(), "a partition of nobody");
+        assert_eq!(owned, self.owners.len(), "owner index has a partition that no member owns");
         for member in self.statics.values().chain(self.targets.keys()) {
-            assert!(self.members.contains_key(member), "{member} is gone");
+            assert!(self.members.contains_key(member), "{member} is indexed but not a member");
         }
         let mut targets = BTreeSet::new();
         for (topic, partitions) in self.targets.values().flatten() {
             for partition in partitions {
-                assert!(targets.insert((*topic, *partition)), "a target of two");
+                assert!(targets.insert((*topic, *partition)), "partition is in two target assignments");
             }
         }
         for regex in self.regexes.keys() {
-            assert!(self.users_of(regex) > 0, "{regex} is used by nobody");
+            assert!(self.users_of(regex) > 0, "no member uses the regular expression {regex}");
         }
     }
 }
 
-/// When `ms` milliseconds will have gone by.
+/// Returns the deadline `ms` milliseconds from now.
 pub(super) fn after(moment: &Moment, ms: i32) -> Duration {
     moment.now + Duration::from_millis(u64::try_from(ms).unwrap_or(0))
 }

@@ -1,6 +1,6 @@
-//! ConsumerGroupHeartbeat: joining, staying, leaving.
+//! ConsumerGroupHeartbeat handling: joining, staying in and leaving a group.
 //!
-//! A request is checked wholly before the first change: what is refused leaves no trace.
+//! A request is fully validated before the first change, so a rejected request modifies no persistent state.
 //!
 //! Source: Kafka's `GroupMetadataManager.consumerGroupHeartbeat`.
 
@@ -21,10 +21,10 @@ use crate::records::ConsumerMemberValue;
 use crate::reply::ConsumerHeartbeatReply;
 use crate::request::{ConsumerHeartbeat, RegexMatches};
 
-/// The epoch of a member that leaves.
+/// The member epoch that signals leaving the group.
 const LEAVE_EPOCH: i32 = -1;
 
-/// What a group is told with an event.
+/// The read-only inputs with which a consumer-protocol group handles an event.
 #[derive(Clone, Copy)]
 pub(crate) struct Context<'a> {
     pub(crate) moment: &'a Moment,
@@ -32,22 +32,22 @@ pub(crate) struct Context<'a> {
     pub(crate) topics: &'a dyn Topics,
 }
 
-/// What becomes of a group after an event.
+/// The change of group protocol, if any, that an event requires.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Aftermath {
-    /// It goes on.
+    /// The group keeps its protocol.
     Stays,
-    /// Its last members of the new protocol leave: it is to become a classic group without these,
-    /// which are still in it.
+    /// The last consumer-protocol members are leaving, so the caller must convert the group to a classic group without
+    /// them.
     Downgrade {
-        /// Who leaves.
+        /// The members that are leaving. They have not been removed yet.
         leaving: BTreeSet<Arc<str>>,
-        /// Whether the others have to join again.
+        /// Whether the remaining members must rejoin.
         rebalance: bool,
     },
 }
 
-/// Refuses a request that contradicts itself, whatever the group.
+/// Validates the fields of a heartbeat that do not depend on the group's state.
 pub(crate) fn check_heartbeat(
     request: &ConsumerHeartbeat,
     config: &GroupConfig,
@@ -100,16 +100,16 @@ pub(crate) fn check_heartbeat(
     )))
 }
 
-/// The member that a request is about, before it has changed anything.
+/// The member that a request refers to, before the request is applied.
 pub(super) struct Found {
-    /// As it will be when a static member's id has been handed over.
+    /// The member's state. For a static replacement, this is the previous holder's state under the new member ID.
     pub(super) member: Member,
-    /// The member that held the instance id.
+    /// The ID of the member being replaced, which held the same instance ID.
     pub(super) replaces: Option<Arc<str>>,
 }
 
 impl ConsumerGroup {
-    /// Handles a request that [`check_heartbeat`] has let pass.
+    /// Handles a heartbeat that has passed [`check_heartbeat`].
     pub(crate) fn heartbeat(
         &mut self,
         context: &Context<'_>,
@@ -159,8 +159,8 @@ impl ConsumerGroup {
         Ok((reply, Aftermath::Stays))
     }
 
-    /// Handles the same while nothing can be written: a member stays where it is. Who tells
-    /// something has to tell it again, but its time does not run out meanwhile.
+    /// Handles a heartbeat while the disk is full. The member's timers are extended but its state does not change. A
+    /// heartbeat that reports a change fails with a retriable error.
     pub(crate) fn heartbeat_in_place(
         &mut self,
         context: &Context<'_>,
@@ -188,7 +188,7 @@ impl ConsumerGroup {
         })
     }
 
-    /// Refuses a member too many.
+    /// Rejects a new member if the group is at its maximum size.
     pub(super) fn check_room(&self, id: &str, config: &GroupConfig) -> Result<(), GroupError> {
         if self.members.len() >= config.consumer_members_max && !self.members.contains_key(id) {
             return Err(GroupError::GroupMaxSizeReached);
@@ -203,7 +203,7 @@ impl ConsumerGroup {
             .as_ref()
             .and_then(|it| self.statics.get(it));
         let known = match (&request.instance, held) {
-            // Kafka refuses the holder itself, whose reply may merely have been lost.
+            // Kafka also rejects the current holder's own join, but that may be a retry after a lost response.
             (Some(instance), Some(holder)) if joins && holder != id => {
                 let holder = &self.members[holder];
                 if !holder.is_classic() && holder.epoch != AWAY_EPOCH {
@@ -234,7 +234,7 @@ impl ConsumerGroup {
         })
     }
 
-    /// What a static member's successor begins with.
+    /// Returns the initial state of a member that replaces the static member `holder`.
     pub(super) fn replacing(&self, holder: &Member, id: &Arc<str>) -> Found {
         let mut member = holder.clone();
         member.id = id.clone();
@@ -246,7 +246,7 @@ impl ConsumerGroup {
         }
     }
 
-    /// Puts a static member's successor in its place, with what was its own.
+    /// Replaces a static member with its successor, which inherits the target and current assignment.
     pub(super) fn hand_over(&mut self, found: &Found, out: &mut Vec<Record>) {
         let Some(holder) = &found.replaces else {
             return;
@@ -278,7 +278,7 @@ impl ConsumerGroup {
         regex_changed || member.told.topic_names != told.topic_names
     }
 
-    /// Moves a member one step towards its target.
+    /// Moves a member one step towards its target assignment.
     pub(super) fn reconcile(
         &mut self,
         context: &Context<'_>,
@@ -341,7 +341,7 @@ impl ConsumerGroup {
         Ok((reply, self.part_with(context, leaving, out)))
     }
 
-    /// Lets members go, or says that the group is to become a classic one without them.
+    /// Removes members, or requests a downgrade if only classic-protocol members would remain.
     pub(super) fn part_with(
         &mut self,
         context: &Context<'_>,
@@ -370,7 +370,7 @@ impl ConsumerGroup {
         Aftermath::Stays
     }
 
-    /// Whether only members of the classic protocol stay when these leave.
+    /// Returns whether the group can be downgraded once the members in `leaving` are gone.
     pub(super) fn may_downgrade(&self, leaving: &BTreeSet<Arc<str>>, config: &GroupConfig) -> bool {
         let mut staying = self
             .members
@@ -384,7 +384,7 @@ impl ConsumerGroup {
             && config.consumer_migration.allows_downgrade()
     }
 
-    /// Does what is due by now. What it says may have to be done before more can be.
+    /// Removes the members whose deadlines have expired. Stops early if the group must be downgraded.
     pub(crate) fn on_deadline(
         &mut self,
         context: &Context<'_>,
@@ -406,7 +406,7 @@ impl ConsumerGroup {
     }
 }
 
-/// What a member will have told once the request is taken.
+/// Merges a heartbeat into a member's metadata. Absent fields keep their previous values.
 fn told_by(request: &ConsumerHeartbeat, before: &ConsumerMemberValue) -> ConsumerMemberValue {
     let or = |new: &Option<Arc<str>>, old: &Option<Arc<str>>| new.clone().or_else(|| old.clone());
     let topic_regex = or(&request.topic_regex, &before.topic_regex);
@@ -430,7 +430,7 @@ fn told_by(request: &ConsumerHeartbeat, before: &ConsumerMemberValue) -> Consume
     }
 }
 
-/// Names in order, each once.
+/// Returns the names sorted and deduplicated.
 pub(super) fn sorted(names: &[Arc<str>]) -> Vec<Arc<str>> {
     let mut names = names.to_vec();
     names.sort_unstable();
@@ -438,8 +438,8 @@ pub(super) fn sorted(names: &[Arc<str>]) -> Vec<Arc<str>> {
     names
 }
 
-/// Refuses a member that is not where the coordinator has it. A reply may have been lost: the epoch
-/// before is taken from who has nothing that it should not.
+/// Fences a member whose epoch differs from the coordinator's. Because a response may have been lost, the previous
+/// epoch is accepted if the member owns only partitions that are assigned to it.
 fn check_epoch(member: &Member, request: &ConsumerHeartbeat) -> Result<(), GroupError> {
     let says = request.member_epoch;
     let fenced = |than: &str| {

@@ -1,4 +1,4 @@
-//! A member of a group: what it asked for, what it has, and at which epoch.
+//! A member of a consumer-protocol group: its subscription, assignment and epoch.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,22 +9,22 @@ use uuid::Uuid;
 use crate::assignor::Partitions;
 use crate::records::{AssignedTopic, ConsumerMemberValue, CurrentValue, TargetMemberValue};
 
-/// The epoch of a static member that has left for a while.
+/// The epoch of a static member that has left temporarily.
 pub(super) const AWAY_EPOCH: i32 = -2;
 
-/// Partitions that a member has, each with the epoch at which it got it.
+/// A member's partitions, each with the epoch at which it was assigned.
 pub(super) type Owned = BTreeMap<Uuid, BTreeMap<i32, i32>>;
 
-/// How far a member is on its way to its target.
+/// The state of a member's reconciliation with its target assignment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum MemberState {
-    /// It has all that its epoch gives it.
+    /// The member has its complete assignment for its epoch.
     Stable,
-    /// It has to let go of partitions before it may move on.
+    /// The member must revoke partitions before it can advance to the next epoch.
     UnrevokedPartitions,
-    /// It waits for partitions that others still have.
+    /// The member is waiting for other members to release partitions.
     UnreleasedPartitions,
-    /// A later version wrote something else.
+    /// An unrecognized state, written by a later version.
     Unknown,
 }
 
@@ -48,23 +48,23 @@ impl MemberState {
     }
 }
 
-/// A member.
+/// A member of a consumer-protocol group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Member {
     pub(super) id: Arc<str>,
-    /// What it asked for. Its topics' names are sorted and differ.
+    /// The member's subscription and client metadata. Topic names are sorted and unique.
     pub(super) told: ConsumerMemberValue,
     pub(super) epoch: i32,
     pub(super) previous_epoch: i32,
     pub(super) state: MemberState,
-    /// What it may read.
+    /// The partitions that the member may consume.
     pub(super) assigned: Owned,
-    /// What it still has, but has to let go of.
+    /// The partitions that the member still owns but must revoke.
     pub(super) to_revoke: Owned,
 }
 
 impl Member {
-    /// One that has told nothing yet.
+    /// Creates a member with no subscription or assignment.
     pub(super) fn new(id: Arc<str>) -> Member {
         Member {
             id,
@@ -101,7 +101,7 @@ impl Member {
         self.state == MemberState::Stable && self.epoch == target_epoch
     }
 
-    /// Moves to an epoch; the one before is kept, for a member that did not hear of it.
+    /// Sets the member epoch. The previous one is kept in case the response is lost.
     pub(super) fn move_to(&mut self, epoch: i32) {
         if self.epoch != epoch {
             self.previous_epoch = self.epoch;
@@ -109,7 +109,7 @@ impl Member {
         }
     }
 
-    /// The epoch at which it got a partition that it has.
+    /// Returns the epoch at which a partition was assigned to the member, if the member owns it.
     pub(super) fn epoch_of(&self, topic: Uuid, partition: i32) -> Option<i32> {
         let of = |owned: &Owned| {
             owned
@@ -120,7 +120,7 @@ impl Member {
         of(&self.assigned).or_else(|| of(&self.to_revoke))
     }
 
-    /// The value of its record of what it has.
+    /// Returns the value of the member's current-assignment record.
     pub(super) fn current(&self) -> CurrentValue {
         CurrentValue {
             epoch: self.epoch,
@@ -139,7 +139,7 @@ impl Member {
         self.to_revoke = owned_of_topics(&value.to_revoke, value.epoch);
     }
 
-    /// What it may read, as replies say it.
+    /// Returns the assigned partitions in the form used in responses.
     pub(super) fn assignment(&self) -> Vec<(Uuid, Vec<i32>)> {
         let lists = self.assigned.iter();
         lists
@@ -159,7 +159,7 @@ fn topics_of_owned(owned: &Owned) -> Vec<AssignedTopic> {
         .collect()
 }
 
-/// Where epochs were not written, the member's own stands for them.
+/// Converts the partitions of a record. Those without an assignment epoch get the member's `epoch`.
 fn owned_of_topics(topics: &[AssignedTopic], epoch: i32) -> Owned {
     let mut owned = Owned::new();
     for topic in topics {
@@ -177,7 +177,7 @@ fn owned_of_topics(topics: &[AssignedTopic], epoch: i32) -> Owned {
     owned
 }
 
-/// The value of a target's record.
+/// Converts a target assignment to its record value.
 pub(super) fn target_value(target: &Partitions) -> TargetMemberValue {
     let topics = target
         .iter()
@@ -190,7 +190,7 @@ pub(super) fn target_value(target: &Partitions) -> TargetMemberValue {
     TargetMemberValue { topics }
 }
 
-/// The target that a record holds.
+/// Converts a record value to a target assignment.
 pub(super) fn target_of_value(value: &TargetMemberValue) -> Partitions {
     value
         .topics
@@ -200,7 +200,7 @@ pub(super) fn target_of_value(value: &TargetMemberValue) -> Partitions {
         .collect()
 }
 
-/// Topics of now under their names, with their partitions, ascending by name.
+/// Resolves topic IDs to names, omitting deleted topics, and sorts the result by name.
 pub(super) fn named<'a>(
     topics: &dyn Topics,
     lists: impl Iterator<Item = (&'a Uuid, Vec<i32>)>,

@@ -1,13 +1,12 @@
-//! Groups of the consumer rebalance protocol (KIP-848), and the way between them and the classic
-//! ones.
+//! Groups of the consumer rebalance protocol (KIP-848), and their conversion from and to classic groups.
 //!
-//! A group's epoch rises with every change of its members, their subscriptions or the topics. For
-//! each epoch an assignor says what every member is to have, and each heartbeat brings its member a
-//! step nearer to that: it lets go, then moves to the epoch, then gets what others have let go of.
+//! The group epoch is bumped on every change of members, subscriptions or topics. For each epoch an assignor computes a
+//! target assignment, and each heartbeat moves its member one step towards it: the member revokes partitions, advances
+//! to the epoch, and then receives the partitions that others have released.
 //!
-//! Owns the groups' states; knows nothing of requests to other groups, of offsets, or of who waits
-//! for a reply. Invariants: a partition is with one member at most, from when it is given until the
-//! member says that it has let go or is fenced; epochs never go back.
+//! This module holds the state of one group, and does not deal with other groups, offsets or deferred replies.
+//! Invariants: a partition has at most one owner, from its assignment until the member acknowledges the revocation or
+//! is fenced. Epochs never decrease.
 
 mod classic;
 mod convert;

@@ -1,5 +1,5 @@
-//! Random histories of a group against what its members believe: joins, leaves, lost and repeated
-//! heartbeats, members that vanish, topics that grow, and starts from what was durable.
+//! A randomized model test that checks a consumer-protocol group against its clients' view, with joins, leaves, lost
+//! and duplicated heartbeats, crashed members, added partitions, and restarts from the durable log.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::error::GroupError;
 use crate::records::Key;
 use crate::request::{ConsumerHeartbeat, Heartbeat, Identity, JoinGroup, SyncGroup};
 
-/// A deterministic source of chance (SplitMix64).
+/// A deterministic random number generator (SplitMix64).
 struct Dice(u64);
 
 impl Dice {
@@ -40,7 +40,7 @@ impl Dice {
 
 type Held = BTreeSet<(Uuid, i32)>;
 
-/// A consumer as it sees itself.
+/// A simulated consumer's own view of its state.
 #[derive(Debug, Clone, Default)]
 struct Client {
     member: String,
@@ -50,23 +50,23 @@ struct Client {
     epoch: i32,
     topics: Vec<Arc<str>>,
     regex: Option<Arc<str>>,
-    /// What it reads.
+    /// The partitions being consumed.
     held: Held,
-    /// What it was told to read.
+    /// The last assignment received.
     assigned: Held,
-    /// What it last said it has.
+    /// The owned partitions last reported to the coordinator.
     said: Option<Held>,
-    /// Whether its next heartbeat has to tell everything.
+    /// Whether the next heartbeat must include all fields.
     full: bool,
-    /// The number of the request that is under way.
+    /// The number of the request in flight.
     waits: Option<u64>,
-    /// A classic member that has to join, or to sync.
+    /// Whether a classic member must send JoinGroup (`must_join`) or SyncGroup (`must_sync`) next.
     must_join: bool,
     must_sync: bool,
 }
 
 impl Client {
-    /// What it must do when it is told that it is no member any more.
+    /// Resets the client after it has been fenced.
     fn start_over(&mut self) {
         self.held.clear();
         self.assigned.clear();
@@ -90,7 +90,7 @@ enum Answer {
     Left,
 }
 
-/// A client and the number of its request; none of who does not wait.
+/// The client index and request number that a response belongs to, or `None` if no client waits for it.
 type Asker = Option<(usize, u64)>;
 
 struct World {
@@ -160,7 +160,7 @@ impl World {
         }
     }
 
-    /// Gives the group an event; what it answers waits until it is durable.
+    /// Applies an event to the group and queues the response until its records are durable.
     fn ask(
         &mut self,
         asker: Asker,
@@ -207,7 +207,7 @@ impl World {
         client.start_over();
         client.running = true;
         client.waits = None;
-        // A static member of the classic protocol begins without an id.
+        // A static classic-protocol member starts without a member ID.
         if !client.classic || client.instance.is_none() {
             client.member = name;
         }
@@ -363,7 +363,7 @@ impl World {
         });
     }
 
-    /// Makes the oldest step durable, and lets its answer go: perhaps it is lost.
+    /// Makes the oldest step durable and delivers its response. With `losses`, the response may be dropped.
     fn commit(&mut self, losses: bool) {
         let Some((records, asker, answer)) = self.pending.pop_front() else {
             return;
@@ -381,7 +381,7 @@ impl World {
         if lost {
             client.full = true;
             client.said = None;
-            // A classic member whose join or sync is not answered joins again.
+            // A classic member rejoins if its JoinGroup or SyncGroup response is lost.
             client.must_join |= client.must_sync;
             client.must_sync = false;
             return;
@@ -423,8 +423,8 @@ impl World {
         }
     }
 
-    /// A consumer lets go first, and takes up afterwards: not while the coordinator may have been
-    /// told, by a request whose answer it does not know, that it has not.
+    /// Applies a client's assignment, revoking before acquiring. The client acquires nothing while a request with an
+    /// unknown outcome may have reported that it does not own the partitions.
     fn apply(&mut self, at: usize) {
         let client = &mut self.clients[at];
         if !client.classic && client.running {
@@ -448,7 +448,7 @@ impl World {
         group
     }
 
-    /// The broker dies: what was not durable is gone, and no answer to it was sent.
+    /// Simulates a broker crash, which loses the records that are not durable and their responses.
     fn crash(&mut self) {
         for (_, asker, _) in std::mem::take(&mut self.pending) {
             let Some((at, number)) = asker else {
@@ -489,14 +489,14 @@ impl World {
         self.group.check_invariants();
         assert!(
             self.group.epoch >= self.top_epoch,
-            "the group's epoch went back"
+            "group epoch decreased"
         );
         self.top_epoch = self.group.epoch;
         for member in self.group.members.values() {
             let before = self.epochs.insert(member.id.clone(), member.epoch);
             let before = before.unwrap_or(0);
             let (stays, away) = (member.epoch >= before, member.epoch == -2);
-            assert!(stays || away, "{} went back from {before}", member.id);
+            assert!(stays || away, "epoch of member {} decreased from {before}", member.id);
         }
         let members = &self.group.members;
         self.epochs.retain(|id, _| members.contains_key(id));
@@ -505,7 +505,7 @@ impl World {
             let live = client.running && members.contains_key(&*client.member);
             for at in client.held.iter().filter(|_| live) {
                 let other = readers.insert(*at, &client.member);
-                assert_eq!(other, None, "{at:?} is read by {} too", client.member);
+                assert_eq!(other, None, "{at:?} is also consumed by {}", client.member);
             }
         }
         if !self.dice.one_in(8) {
@@ -516,7 +516,7 @@ impl World {
         let (mut one, mut other) = (Vec::new(), Vec::new());
         self.group.snapshot(&mut one);
         again.snapshot(&mut other);
-        assert_eq!(one, other, "replay makes another group");
+        assert_eq!(one, other, "replay produced a different group");
     }
 
     fn step(&mut self) {
@@ -545,7 +545,7 @@ impl World {
         }
     }
 
-    /// Everybody heartbeats, nothing is lost: all come to have what they are to have.
+    /// Runs heartbeats without faults and asserts that every member converges to its target assignment.
     fn settle(&mut self) {
         self.time_passes(100_000);
         for at in 0..self.clients.len() {
@@ -568,7 +568,7 @@ impl World {
         assert_eq!(self.group.state(), "Stable");
         for client in &self.clients {
             assert!(self.group.members.contains_key(&*client.member));
-            // Who is subscribed to nothing from the start has no target.
+            // A member that has never subscribed to anything has no target assignment.
             let target = self.group.targets.get(&*client.member);
             let target: Held = target
                 .into_iter()

@@ -1,7 +1,7 @@
-//! One step of a member towards its target.
+//! Reconciles a member's assignment with its target, one step at a time.
 //!
-//! A member lets go of what is not in its target before it moves to the target's epoch, and gets
-//! only what nobody else has: so no partition is with two, whatever is lost on the way.
+//! A member revokes the partitions outside its target before it advances to the target epoch, and receives only
+//! partitions that no other member owns. A partition therefore never has two owners, even if messages are lost.
 //!
 //! Source: Kafka's `CurrentAssignmentBuilder`.
 
@@ -12,22 +12,22 @@ use uuid::Uuid;
 use super::member::{Member, MemberState, Owned};
 use crate::assignor::Partitions;
 
-/// What a step depends on besides the member.
+/// The inputs to one reconciliation step, apart from the member.
 pub(super) struct Way<'a> {
     pub(super) target_epoch: i32,
     pub(super) target: &'a Partitions,
-    /// The topics that the member is subscribed to and that exist.
+    /// The existing topics that the member subscribes to.
     pub(super) subscribed: &'a BTreeSet<Uuid>,
-    /// Whether the subscription has changed just now.
+    /// Whether the current request changed the subscription.
     pub(super) subscription_changed: bool,
-    /// What the member says it has; none if it does not say.
+    /// The partitions that the member reports as owned, or `None` if the request omits them.
     pub(super) says: Option<&'a [(Uuid, Vec<i32>)]>,
-    /// Whether another member has a partition.
+    /// Returns whether another member owns a partition.
     pub(super) taken: &'a dyn Fn(Uuid, i32) -> bool,
 }
 
 impl Way<'_> {
-    /// The member after the step; the same if it cannot go on.
+    /// Returns the member's state after one step, which is unchanged if it cannot make progress.
     pub(super) fn step(&self, member: &Member) -> Member {
         if !self.subscription_changed && member.is_reconciled_to(self.target_epoch) {
             return member.clone();
@@ -58,7 +58,7 @@ impl Way<'_> {
         }
     }
 
-    /// Whether the member may still have one of these: so long as it does not say otherwise.
+    /// Returns whether the member may still own any of `partitions`. That is assumed unless it reports otherwise.
     fn still_has(&self, partitions: &Owned) -> bool {
         let Some(says) = self.says else {
             return true;
@@ -69,7 +69,7 @@ impl Way<'_> {
         })
     }
 
-    /// Takes away topics that the member is not subscribed to any more.
+    /// Revokes the partitions of topics that the member no longer subscribes to.
     fn strip(&self, member: &Member) -> Member {
         let mut next = member.clone();
         for (topic, partitions) in &member.assigned {

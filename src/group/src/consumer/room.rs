@@ -1,7 +1,7 @@
-//! What a group has to hold: refused where there is no room for it.
+//! Memory accounting and limits for consumer-protocol groups.
 //!
-//! A member that brings more than there is room for is refused. Topics grow without asking a group:
-//! without room for their new partitions, a group goes on with those that it reads already.
+//! A join or subscription change that exceeds the memory budget is rejected. Added partitions cannot be rejected, so a
+//! group without memory for them keeps its current partitions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,13 +16,14 @@ use crate::error::GroupError;
 use crate::memory::MEMBER_BYTES;
 use crate::records::{ConsumerMemberValue, RegexValue};
 
-/// So many times names by members are compared with each other.
+/// The maximum product of topic names and members for which subscriptions are searched member by member. Above it, a
+/// set is built.
 const LOOKED_ONE_BY_ONE_MAX: usize = 20_000;
 
 impl ConsumerGroup {
-    /// Refuses what there is no room for: a member, what it tells beyond what it has told before,
-    /// and the partitions of topics that nobody of the group has read. `matched` are the topics
-    /// of its regular expression, if the group has no entry for them yet.
+    /// Checks that there is memory for a new member or for the growth of its metadata, and for the partitions of topics
+    /// that are new to the group. `matched` are the topics of the member's regular expression, if the group has no
+    /// entry for them yet.
     pub(super) fn check_memory(
         &self,
         context: &Context<'_>,
@@ -36,7 +37,7 @@ impl ConsumerGroup {
             return Ok(());
         }
         let mut partitions = 0;
-        // One by one, or all at once where members and names are many.
+        // Search member by member, or build a set if there are many members and names.
         let many = told.topic_names.len() * self.members.len() > LOOKED_ONE_BY_ONE_MAX;
         let all = many.then(|| self.subscribed_names());
         let is_read = |name: &Arc<str>| match &all {
@@ -64,7 +65,7 @@ impl ConsumerGroup {
         Ok(())
     }
 
-    /// Whether there is no room for what topics have grown by since the group looked at them.
+    /// Returns whether the memory budget is too small for the partitions added since the group last checked its topics.
     pub(super) fn lacks_room_to_grow(&self, context: &Context<'_>) -> bool {
         let mut room = context.moment.room;
         room.take_old(self.grown_bytes(context.topics)).is_err()
@@ -95,7 +96,7 @@ impl ConsumerGroup {
         self.unread_bytes(topics, self.subscribed_names().into_iter())
     }
 
-    /// Returns the memory needed for these topics' partitions that the group does not read yet.
+    /// Returns the memory needed for the partitions of these topics that the group does not consume yet.
     fn unread_bytes<'a>(&self, topics: &dyn Topics, names: impl Iterator<Item = &'a str>) -> u64 {
         let mut read = None;
         let unread = names.filter_map(|name| topics.by_name(name)).map(|topic| {
@@ -106,7 +107,7 @@ impl ConsumerGroup {
         unread.sum::<u64>() * READ_PARTITION_BYTES
     }
 
-    /// How many partitions of each topic the group reads.
+    /// Returns the number of partitions of each topic that the target assignment covers.
     pub(super) fn reads_now(&self) -> BTreeMap<Uuid, i32> {
         if !self.reads.is_empty() {
             return self.reads.clone();
@@ -121,10 +122,11 @@ impl ConsumerGroup {
     }
 }
 
-/// What a partition that somebody has, or is to have, takes.
+/// The estimated memory usage of one owned partition.
 pub(super) const PARTITION_BYTES: u64 = 96;
 
-/// What a partition takes that the group begins to read: its owner, and its place in a target.
+/// The estimated memory usage of a newly subscribed partition: its ownership entry and its entry in a target
+/// assignment.
 const READ_PARTITION_BYTES: u64 = PARTITION_BYTES + PARTITION_BYTES / 4;
 
 fn names_bytes(names: &[Arc<str>]) -> u64 {

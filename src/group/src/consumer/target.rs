@@ -1,4 +1,4 @@
-//! What a group is subscribed to, and what each member is to have of it.
+//! Tracks a group's subscribed topics and computes its target assignment.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -13,15 +13,14 @@ use super::member::Member;
 use super::reconcile::Way;
 use crate::assignor::{Partitions, Subscriber};
 
-/// A subscription: the names and the regular expression.
+/// A subscription's topic names and regular expression.
 type Subscribed<'a> = (&'a [Arc<str>], Option<&'a Arc<str>>);
 
 impl ConsumerGroup {
-    /// Compares the subscriptions with the topics of now, unless neither has changed, and raises
-    /// the group's epoch if anything is different.
+    /// Bumps the group epoch if the subscriptions (`changed`) or the subscribed topics' metadata have changed.
     pub(super) fn refresh(&mut self, context: &Context<'_>, changed: bool, out: &mut Vec<Record>) {
         let version = Some(context.topics.version());
-        // Without room for what has grown, the next heartbeat looks again.
+        // Without memory for the added partitions, try again on the next heartbeat.
         if version != self.topics_seen && !changed && self.lacks_room_to_grow(context) {
             return;
         }
@@ -36,8 +35,8 @@ impl ConsumerGroup {
         }
     }
 
-    /// A number that changes with the subscribed topics: their names, ids and sizes. 0 if there
-    /// are none. (FNV-1a; nobody outside compares it.)
+    /// Hashes the names, IDs and partition counts of the subscribed topics, or returns 0 if there are none. Uses
+    /// FNV-1a; the value need not match Kafka's.
     pub(super) fn hash_of_topics(&self, topics: &dyn Topics) -> i64 {
         let mut hash = 0;
         for name in self.subscribed_names() {
@@ -55,7 +54,7 @@ impl ConsumerGroup {
         hash.cast_signed()
     }
 
-    /// The ids of the topics that a member is subscribed to and that exist.
+    /// Returns the IDs of the existing topics that a member subscribes to.
     fn subscribed_ids(&self, member: &Member, topics: &dyn Topics) -> BTreeSet<Uuid> {
         let resolved = member.regex().and_then(|regex| self.regexes.get(regex));
         let matched = resolved.into_iter().flat_map(|regex| &regex.topics);
@@ -66,13 +65,13 @@ impl ConsumerGroup {
             .collect()
     }
 
-    /// Computes the targets anew, if the group has moved on since they were.
+    /// Recomputes the target assignment if the group epoch is ahead of the assignment epoch.
     pub(super) fn retarget(&mut self, context: &Context<'_>, out: &mut Vec<Record>) {
         if self.epoch <= self.target_epoch {
             return;
         }
         let sizes = self.sizes(context);
-        // Members with equal subscriptions share them, as most groups' members do.
+        // Members with identical subscriptions, the common case, share one set of topic IDs.
         let mut shared: BTreeMap<Subscribed<'_>, Rc<BTreeSet<Uuid>>> = BTreeMap::new();
         let none = Partitions::new();
         let subscribed: Vec<Rc<BTreeSet<Uuid>>> = self
@@ -112,8 +111,8 @@ impl ConsumerGroup {
         self.set_target_epoch(self.epoch, out);
     }
 
-    /// How many partitions of each subscribed topic there are to give out: those of now, or where
-    /// there is no room for more, of those only what the group has read before.
+    /// Returns the number of partitions to assign for each subscribed topic. Without memory for added partitions, only
+    /// those already assigned are counted.
     fn sizes(&self, context: &Context<'_>) -> BTreeMap<Uuid, i32> {
         let mut sizes: BTreeMap<Uuid, i32> = BTreeMap::new();
         for name in self.subscribed_names() {
@@ -130,7 +129,7 @@ impl ConsumerGroup {
         sizes
     }
 
-    /// Where a member's next step leads.
+    /// Returns a member's state after its next reconciliation step.
     pub(super) fn step(
         &self,
         context: &Context<'_>,

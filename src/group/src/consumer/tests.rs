@@ -12,7 +12,7 @@ use crate::{
     WantedOffsets,
 };
 
-/// Topics that tests create.
+/// Mutable topic metadata for tests.
 #[derive(Debug, Default)]
 pub(super) struct TestTopics {
     pub(super) by_name: BTreeMap<String, TopicInfo>,
@@ -100,11 +100,11 @@ impl Rig {
     fn heartbeat(&mut self, request: ConsumerHeartbeat) -> Beat {
         match self.ask(Request::ConsumerHeartbeat(request)) {
             Reply::ConsumerHeartbeat(result) => result,
-            other => panic!("no heartbeat: {other:?}"),
+            other => panic!("unexpected reply to a heartbeat: {other:?}"),
         }
     }
 
-    /// Says what the member has, at its epoch.
+    /// Sends a heartbeat that reports `owned` at `epoch`.
     fn owning(&mut self, member: &str, epoch: i32, owned: &[(u128, &[i32])]) -> Beat {
         let owned = owned.iter();
         let owned = owned.map(|(topic, list)| (Uuid::from_u128(*topic), list.to_vec()));
@@ -117,7 +117,7 @@ impl Rig {
     fn description(&mut self) -> ConsumerDescription {
         match self.ask(Request::ConsumerDescribe("g".into())) {
             Reply::ConsumerDescribed(Ok(description)) => description,
-            other => panic!("no description: {other:?}"),
+            other => panic!("expected a group description, got {other:?}"),
         }
     }
 
@@ -131,11 +131,11 @@ impl Rig {
         let request = sync("g", generation, member, &[]);
         match self.ask(Request::Sync(request)) {
             Reply::Synced(Ok(synced)) => partitions(&synced.assignment),
-            other => panic!("no sync: {other:?}"),
+            other => panic!("expected a successful SyncGroup reply, got {other:?}"),
         }
     }
 
-    /// A stable classic group of one member with all four partitions of alpha.
+    /// Creates a stable classic group whose only member owns all four partitions of `alpha`.
     fn classic_group(&mut self) -> (Arc<str>, i32) {
         let (_, id) = self.refused_join(classic_join("", &[]));
         let joined = self.classic_joins(&id, &[]);
@@ -152,7 +152,7 @@ impl Rig {
     fn kind(&mut self) -> &'static str {
         match self.ask(Request::List(crate::ListGroups::default())) {
             Reply::Listed(listed) => listed[0].kind,
-            other => panic!("no list: {other:?}"),
+            other => panic!("expected a ListGroups reply, got {other:?}"),
         }
     }
 }
@@ -313,7 +313,7 @@ fn topics_by_regular_expression_come_as_they_are_made() {
     };
     let refused = rig.heartbeat(by_regex("(")).unwrap_err();
     assert_eq!(refused.code(), 128);
-    assert!(rig.log.is_empty(), "a refused request leaves no trace");
+    assert!(rig.log.is_empty(), "a rejected request must write no records");
     assert_eq!(rig.state("g"), "Dead");
     let joined = rig.heartbeat(by_regex("al.*|gamma")).unwrap();
     assert_eq!(joined.assignment, alpha(&[0, 1, 2, 3]));
@@ -404,7 +404,7 @@ fn a_group_crosses_over_and_back_with_its_members_and_offsets() {
         ..simple_commit("g", vec![to_commit("alpha", 3, 7)])
     };
     assert_eq!(rig.commit(committed), [Ok(())]);
-    // The first member of the new protocol comes: it gets what the classic one lets go of.
+    // The first consumer-protocol member joins, and receives the partitions that the classic member revokes.
     let new = rig.heartbeat(joining("n", &["alpha"])).unwrap();
     assert_eq!(
         (new.member_epoch, new.assignment),
@@ -415,7 +415,7 @@ fn a_group_crosses_over_and_back_with_its_members_and_offsets() {
     let rejoin = Err(GroupError::RebalanceInProgress);
     assert_eq!(rig.beat("g", generation, &old), rejoin);
     let joined = rig.classic_joins(&old, &[0, 1, 2, 3]);
-    assert_eq!(joined.generation, generation, "it has to let go first");
+    assert_eq!(joined.generation, generation, "the member must revoke partitions before its epoch advances");
     assert_eq!(rig.classic_syncs(&old, generation), [0, 1]);
     assert_eq!(
         rig.heartbeat(request("n", generation + 1))
@@ -437,7 +437,7 @@ fn a_group_crosses_over_and_back_with_its_members_and_offsets() {
             .any(|member| member.classic)
     );
     assert_eq!(rig.offset("g", "alpha", 3), 7);
-    // It goes, and the group is a classic one again, which rebalances.
+    // When that member leaves, the group is downgraded and rebalances.
     rig.heartbeat(request("n", -1)).unwrap();
     assert_eq!(
         (rig.kind(), rig.state("g")),
@@ -468,7 +468,7 @@ fn a_group_that_rebalances_crosses_over_and_who_waits_joins_again() {
     assert_eq!(rig.classic_syncs(&old, generation).len(), 2);
     let joined = rig.classic_joins(&second, &[]);
     assert_eq!(rig.classic_syncs(&second, joined.generation), [0; 0]);
-    // A classic member that was fenced and still reads has to let go before it comes in.
+    // A fenced classic member must give up its partitions before it can rejoin.
     let (error, _) = rig.refused_join(classic_join("gone", &[0]));
     assert_eq!(error, GroupError::UnknownMemberId);
     let left = rig.ask(Request::Leave(leave("g", &second, None)));
@@ -551,7 +551,7 @@ fn a_thousand_members_join_and_the_last_sees_a_balanced_group() {
     let asked = Request::ConsumerDescribe("g".into());
     let outcome = machine.handle(&moment, &rig.topics, ReplyTo(1_000), asked);
     let Reply::ConsumerDescribed(Ok(description)) = &outcome.replies[0].1 else {
-        panic!("no description");
+        panic!("expected a group description");
     };
     let targets = description.members.iter();
     assert!(

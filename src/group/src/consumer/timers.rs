@@ -1,19 +1,20 @@
-//! The deadlines of a group's members. They are not in the log: after a start they begin anew.
+//! The deadlines of a consumer-protocol group's members. They are not persisted, and restart when the coordinator
+//! loads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// What a member has to do in time.
+/// A kind of member deadline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Due {
-    /// To be heard of.
+    /// The member must send a heartbeat.
     Session,
-    /// To let go of what it has to, while it is at this epoch.
+    /// The member must revoke its partitions. Applies only while it is at this epoch.
     Rebalance(i32),
-    /// To join again (classic protocol).
+    /// The member must rejoin (classic protocol).
     Join,
-    /// To sync after it joined (classic protocol).
+    /// The member must send SyncGroup after joining (classic protocol).
     Sync,
 }
 
@@ -28,7 +29,7 @@ impl Due {
     }
 }
 
-/// One deadline of each kind for each member at most.
+/// The deadlines of a group, with at most one of each kind per member.
 #[derive(Debug, Default)]
 pub(super) struct Timers {
     of_member: BTreeMap<(Arc<str>, u8), (Duration, Due)>,
@@ -36,7 +37,7 @@ pub(super) struct Timers {
 }
 
 impl Timers {
-    /// Sets a deadline in place of the one of its kind.
+    /// Sets a deadline, replacing the member's deadline of the same kind.
     pub(super) fn set(&mut self, member: &Arc<str>, due: Due, at: Duration) {
         let key = (member.clone(), due.kind());
         if let Some((before, old)) = self.of_member.insert(key, (at, due)) {
@@ -45,14 +46,14 @@ impl Timers {
         self.by_time.insert((at, member.clone(), due));
     }
 
-    /// Sets a deadline unless there is one of its kind.
+    /// Sets a deadline unless the member already has one of the same kind.
     pub(super) fn set_if_none(&mut self, member: &Arc<str>, due: Due, at: Duration) {
         if !self.of_member.contains_key(&(member.clone(), due.kind())) {
             self.set(member, due, at);
         }
     }
 
-    /// Forgets the deadline of this kind.
+    /// Cancels a member's deadline of this kind.
     pub(super) fn cancel(&mut self, member: &Arc<str>, due: Due) {
         let key = (member.clone(), due.kind());
         if let Some((at, old)) = self.of_member.remove(&key) {
@@ -60,19 +61,19 @@ impl Timers {
         }
     }
 
-    /// Forgets all deadlines of a member.
+    /// Cancels all deadlines of a member.
     pub(super) fn cancel_all(&mut self, member: &Arc<str>) {
         for due in [Due::Session, Due::Rebalance(0), Due::Join, Due::Sync] {
             self.cancel(member, due);
         }
     }
 
-    /// When the next one comes.
+    /// Returns the earliest deadline.
     pub(super) fn next(&self) -> Option<Duration> {
         self.by_time.first().map(|(at, _, _)| *at)
     }
 
-    /// Takes the next one that has come.
+    /// Removes and returns the earliest expired deadline.
     pub(super) fn pop(&mut self, now: Duration) -> Option<(Arc<str>, Due)> {
         let (_, member, due) = self
             .by_time

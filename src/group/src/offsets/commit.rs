@@ -1,4 +1,4 @@
-//! OffsetCommit and OffsetDelete.
+//! OffsetCommit and OffsetDelete handling.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::records::OffsetValue;
 use crate::request::{CommitOffsets, DeleteOffsets, OffsetToCommit, TopicRef};
 use crate::step::Step;
 
-/// The name and id of a partition's topic, if the partition is there.
+/// Resolves a topic reference to its name and ID, and checks that the partition exists.
 fn resolve(
     topics: &dyn Topics,
     topic: &TopicRef,
@@ -30,7 +30,7 @@ fn resolve(
 }
 
 impl Groups {
-    /// Handles a commit: each offset by itself, and all or none of those that are well-formed.
+    /// Handles OffsetCommit, with one result per offset. The accepted offsets are written atomically.
     pub(crate) fn commit(
         &mut self,
         step: &mut Step<'_>,
@@ -40,7 +40,7 @@ impl Groups {
         let resolved: Vec<_> = offsets
             .map(|offset| resolve(step.topics, &offset.topic, offset.partition))
             .collect();
-        // Who names no partition that is there is not looked at, as in Kafka.
+        // As in Kafka, the member is not validated if none of the partitions exists.
         let allowed = if resolved.iter().any(Result::is_ok) {
             self.may_commit(step, commit)
         } else {
@@ -117,8 +117,8 @@ impl Groups {
         Ok(())
     }
 
-    /// Takes the room for an offset. One that takes the place of another with as much metadata needs
-    /// none: a group goes on where there is no room for more.
+    /// Reserves memory for an offset. Replacing an offset without larger metadata needs none, so groups can keep
+    /// committing at the memory limit.
     fn make_room(
         &self,
         step: &mut Step<'_>,
@@ -156,7 +156,7 @@ impl Groups {
             || self.pending.has(step.topics, group, topic, partition)
     }
 
-    /// Handles a deletion of offsets: of each partition by itself.
+    /// Handles OffsetDelete, with one result per partition.
     pub(crate) fn delete_offsets(
         &mut self,
         step: &mut Step<'_>,
@@ -199,7 +199,7 @@ impl Groups {
     }
 }
 
-/// There is no such group.
+/// Builds the error for a group that does not exist.
 pub(crate) fn not_found(group: &str) -> GroupError {
     GroupError::GroupIdNotFound(format!("Group {group} not found."))
 }

@@ -1,4 +1,4 @@
-//! Offsets that nobody needs any more: too old, or of topics that are gone.
+//! Incremental removal of expired offsets and of the offsets of deleted topics.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -14,17 +14,17 @@ use crate::records::OffsetValue;
 use crate::step::Step;
 use crate::timers::Timer;
 
-/// How many offsets one step removes, about: the rest is due at once.
-/// One batch then has room for their tombstones.
+/// The approximate number of offsets removed in one step, so that their tombstones fit in one batch. The next step is
+/// scheduled immediately.
 const REMOVED_A_STEP_MAX: usize = 1_000;
 
-/// How many offsets and groups one step looks at, about: a fraction of a millisecond.
+/// The approximate number of offsets and groups scanned in one step, which takes under a millisecond.
 const LOOKED_A_STEP_MAX: usize = 4_000;
 
-/// While nothing can be written, offsets that are to go are looked for so much later.
+/// The delay before a scan is retried while the disk is full.
 const PUT_OFF_MS: i32 = 1_000;
 
-/// Where a walk over all offsets goes on: behind a topic of a group, or before its first.
+/// The position of a scan over all offsets: after `topic` in `group`, or at the start of the group.
 #[derive(Debug, Clone)]
 pub(crate) struct Spot {
     group: Arc<str>,
@@ -43,7 +43,7 @@ pub(crate) enum DeletionScan {
     Committed(Spot),
 }
 
-/// What a step of a walk may still do.
+/// The remaining work budget of one scan step.
 struct Left {
     looks: usize,
     removals: usize,
@@ -73,8 +73,8 @@ fn is_expired(group: &Group, value: &OffsetValue, now_ms: i64, retention_ms: i64
 }
 
 impl Offsets {
-    /// Removes a group's offsets that `is_gone` tells of, with a tombstone for each, from a spot
-    /// on. Says whether the group is done; if not, the spot is where to go on.
+    /// Removes the group's offsets that match `is_gone`, starting at `spot`, and emits their tombstones. Returns
+    /// whether the group is finished; otherwise `spot` is the position to resume from.
     fn remove_where(
         &mut self,
         spot: &mut Spot,
@@ -118,14 +118,14 @@ impl Offsets {
 }
 
 impl Groups {
-    /// Sets when to look for expired offsets next.
+    /// Schedules the next scan for expired offsets.
     pub(crate) fn set_retention_timer(&mut self, step: &mut Step<'_>, after_ms: i64) {
         let after = Duration::from_millis(u64::try_from(after_ms).unwrap_or(0));
         let at = step.moment.now + after;
         self.retention_timer = Some(step.timers.set(at, Timer::Retention));
     }
 
-    /// The group after a spot's, or the first.
+    /// Returns the start position of the group following `after`, or of the first group.
     fn next_spot(&self, after: Option<&Arc<str>>) -> Option<Spot> {
         let from = after.map_or(Bound::Unbounded, |after| Bound::Excluded(&**after));
         let mut groups = self.by_id.range::<str, _>((from, Bound::Unbounded));
@@ -136,7 +136,7 @@ impl Groups {
         })
     }
 
-    /// Removes expired offsets, and groups without members that have none left.
+    /// Removes expired offsets, and empty groups that have no offsets left.
     pub(crate) fn expire(&mut self, step: &mut Step<'_>) {
         self.retention_timer = None;
         if step.moment.is_full {
@@ -182,13 +182,13 @@ impl Groups {
         self.set_retention_timer(step, step.config.offsets_retention_check_ms.max(1));
     }
 
-    /// Topics were deleted: looks through all offsets again.
+    /// Restarts the scan for offsets of deleted topics.
     pub(crate) fn topics_deleted(&mut self, step: &mut Step<'_>) {
         self.removing = None;
         self.remove_deleted_topics(step);
     }
 
-    /// Removes the offsets of topics that are gone: deleted, or another by the same name.
+    /// Runs one step of removing the offsets of topics that were deleted or re-created.
     pub(crate) fn remove_deleted_topics(&mut self, step: &mut Step<'_>) {
         if let Some(timer) = self.deleted_timer.take() {
             step.timers.cancel(timer);
@@ -263,7 +263,7 @@ impl Groups {
     }
 }
 
-/// Whether the topic of an offset is gone, or another has its name.
+/// Returns whether an offset's topic has been deleted or re-created.
 pub(super) fn is_of_another(topics: &dyn Topics, topic: &str, value: &OffsetValue) -> bool {
     match topics.by_name(topic) {
         None => true,

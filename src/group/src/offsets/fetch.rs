@@ -43,7 +43,7 @@ fn all(partitions: &ByPartition, shows: impl Fn(&OffsetValue) -> bool) -> Vec<Fe
 }
 
 impl Groups {
-    /// Handles a fetch. A group that is not there has committed nothing.
+    /// Handles OffsetFetch. An unknown group is treated as having no committed offsets.
     pub(crate) fn fetch(
         &self,
         step: &Step<'_>,
@@ -79,7 +79,8 @@ impl Groups {
         Ok(FetchedOffsets { topics })
     }
 
-    /// Instead of an offset that a transaction may still change, tells that: to who asks for stable ones.
+    /// If the request requires stable offsets, replaces each offset that has a pending transactional commit with
+    /// `UNSTABLE_OFFSET_COMMIT`.
     fn hide_unstable(
         &self,
         step: &Step<'_>,

@@ -1,4 +1,4 @@
-//! The committed offsets of a machine's groups.
+//! The committed offsets of a coordinator partition's groups.
 
 mod commit;
 mod expire;
@@ -24,25 +24,25 @@ pub(crate) type ByPartition = BTreeMap<i32, OffsetValue>;
 /// Offsets of a group, by topic.
 pub(crate) type ByTopic = BTreeMap<Arc<str>, ByPartition>;
 
-/// Offsets by group. A group or topic without any is not in it.
+/// Committed offsets by group. Groups and topics without offsets have no entry.
 #[derive(Debug, Default)]
 pub(crate) struct Offsets {
     by_group: BTreeMap<Arc<str>, ByTopic>,
-    /// What they take, about.
+    /// The estimated memory usage.
     bytes: u64,
 }
 
-/// What an offset takes, about.
+/// Returns the estimated memory usage of one offset.
 fn bytes_of(value: &OffsetValue) -> u64 {
     OFFSET_BYTES + METADATA_BYTES.max(value.metadata.len() as u64)
 }
 
-/// What the name of a topic takes that a group has offsets of, about.
+/// Returns the estimated overhead of one topic in a group's offset map.
 fn topic_bytes(topic: &str) -> u64 {
     TOPIC_BYTES + topic.len() as u64
 }
 
-/// What a group takes that has offsets, besides them.
+/// Returns the estimated overhead of a group's offset map.
 fn committed_bytes(group: &str) -> u64 {
     COMMITTED_BYTES + group.len() as u64
 }
@@ -55,33 +55,33 @@ fn key(group: &Arc<str>, topic: &Arc<str>, partition: i32) -> Key {
     }
 }
 
-/// Takes away a partition's offset.
+/// Builds the tombstone for a partition's offset.
 pub(crate) fn offset_tombstone(group: &Arc<str>, topic: &Arc<str>, partition: i32) -> Record {
     key(group, topic, partition).tombstone()
 }
 
 impl Offsets {
-    /// What they take, about.
+    /// Returns the estimated memory usage in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// The offsets of a group.
+    /// Returns a group's offsets.
     pub(crate) fn of(&self, group: &str) -> Option<&ByTopic> {
         self.by_group.get(group)
     }
 
-    /// The offset of a partition.
+    /// Returns a group's offset for one partition.
     pub(crate) fn find(&self, group: &str, topic: &str, partition: i32) -> Option<&OffsetValue> {
         self.of(group)?.get(topic)?.get(&partition)
     }
 
-    /// Whether a group has any.
+    /// Returns whether a group has any committed offset.
     pub(crate) fn has(&self, group: &str) -> bool {
         self.by_group.contains_key(group)
     }
 
-    /// Keeps an offset, in the place of an older one.
+    /// Stores an offset, replacing the previous one.
     pub(crate) fn put(
         &mut self,
         group: &Arc<str>,
@@ -98,7 +98,7 @@ impl Offsets {
         self.bytes -= old.as_ref().map_or(0, bytes_of);
     }
 
-    /// What a partition's offset takes with the names that are not here yet, about.
+    /// Returns the estimated memory for an offset, including any new group or topic entry.
     fn growth(&self, group: &str, topic: &str, value: &OffsetValue) -> u64 {
         let names = match self.of(group) {
             None => committed_bytes(group) + topic_bytes(topic),
@@ -108,7 +108,7 @@ impl Offsets {
         names + bytes_of(value)
     }
 
-    /// Forgets an offset.
+    /// Removes an offset.
     pub(crate) fn remove(&mut self, group: &str, topic: &str, partition: i32) {
         let Some(topics) = self.by_group.get_mut(group) else {
             return;
@@ -128,7 +128,7 @@ impl Offsets {
         }
     }
 
-    /// Forgets the offsets of a group, with a tombstone for each.
+    /// Removes all offsets of a group and emits their tombstones.
     pub(crate) fn remove_all(&mut self, group: &Arc<str>, records: &mut Vec<Record>) {
         let Some(topics) = self.by_group.remove(group) else {
             return;
@@ -143,14 +143,14 @@ impl Offsets {
         }
     }
 
-    /// Records that rebuild the offsets of a group, behind a place.
+    /// Returns the snapshot records of a group's offsets after the position `after`.
     pub(crate) fn parts(
         &self,
         group: &Arc<str>,
         after: &Bookmark,
     ) -> impl Iterator<Item = (Bookmark, Record)> {
         let topics = self.of(group);
-        // A topic that was begun, and those after it.
+        // Finish the partially emitted topic, then continue with the following ones.
         let begun = topics.zip(after.behind_offset());
         let begun = begun.and_then(|(topics, (topic, partition))| {
             let (topic, partitions) = topics.get_key_value(topic)?;
@@ -171,24 +171,24 @@ impl Offsets {
         })
     }
 
-    /// Whether that holds for every group that has offsets.
+    /// Returns whether the predicate holds for every group that has offsets.
     pub(crate) fn all_of(&self, holds: impl Fn(&Arc<str>) -> bool) -> bool {
         self.by_group.keys().all(holds)
     }
 
-    /// Panics if they contradict themselves.
+    /// Panics if an invariant is violated.
     pub(crate) fn check_invariants(&self) {
         let mut bytes = 0;
         for (group, topics) in &self.by_group {
-            assert!(!topics.is_empty(), "a group without offsets");
+            assert!(!topics.is_empty(), "offset map has an empty group entry");
             bytes += committed_bytes(group);
             for (topic, partitions) in topics {
-                assert!(!partitions.is_empty(), "a topic without offsets");
+                assert!(!partitions.is_empty(), "offset map has an empty topic entry");
                 bytes += topic_bytes(topic);
                 bytes += partitions.values().map(bytes_of).sum::<u64>();
             }
         }
-        assert_eq!(bytes, self.bytes, "bytes of offsets");
+        assert_eq!(bytes, self.bytes, "memory accounting of offsets is wrong");
     }
 }
 

@@ -1,8 +1,8 @@
-//! Offsets that open transactions have committed: they count once the transaction does.
+//! Pending transactional offsets, which take effect when their transaction commits.
 //!
-//! As in Kafka, the latest record of a partition wins, whether it came with a transaction or not: one that is
-//! followed by another before its transaction ends never counts. Until then the partition's offset is not
-//! stable, for who asks for that.
+//! As in Kafka, the latest record for a partition wins, whether or not it is transactional: a pending offset that is
+//! superseded before its transaction ends never takes effect. While a partition has a pending offset, fetches that
+//! require stable offsets fail for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -14,26 +14,26 @@ use super::expire::is_of_another;
 use super::{bytes_of, topic_bytes};
 use crate::records::OffsetValue;
 
-/// A partition of a group's topic.
+/// A group ID, topic name and partition index.
 pub(crate) type Of = (Arc<str>, Arc<str>, i32);
 
 #[derive(Debug, PartialEq)]
 struct Waiting {
-    /// Rises with each record.
+    /// A sequence number that reflects the record's order in the log.
     order: u64,
     value: OffsetValue,
-    /// No later record has taken its place.
+    /// Whether the offset has not been superseded by a later record.
     counts: bool,
 }
 
-/// See the module.
+/// The pending offsets of all open transactions.
 #[derive(Debug, Default)]
 pub(crate) struct Pending {
-    /// What each producer's open transaction has for a partition.
+    /// Each partition's pending offsets, by producer ID.
     by_partition: BTreeMap<Of, BTreeMap<i64, Waiting>>,
     by_producer: BTreeMap<i64, BTreeSet<Of>>,
     last_order: u64,
-    /// What they take, about.
+    /// The estimated memory usage.
     bytes: u64,
 }
 
@@ -42,7 +42,7 @@ fn bytes(of: &Of, waiting: &Waiting) -> u64 {
 }
 
 impl Pending {
-    /// What they take, about.
+    /// Returns the estimated memory usage in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -72,12 +72,12 @@ impl Pending {
         rest.next().map(|(of, _)| of)
     }
 
-    /// Whether a transaction may still change an offset of a group.
+    /// Returns whether a group has any pending offset.
     pub(crate) fn has_any(&self, group: &str) -> bool {
         self.partitions(group).next().is_some()
     }
 
-    /// The partitions of a group whose offsets a transaction may still change.
+    /// Returns the partitions for which a group has pending offsets.
     pub(crate) fn partitions(&self, group: &str) -> impl Iterator<Item = (&Arc<str>, i32)> {
         let from: Of = (Arc::from(group), Arc::from(""), i32::MIN);
         let all = match self.by_partition.is_empty() {
@@ -92,7 +92,7 @@ impl Pending {
         own.map(|((_, topic, partition), _)| (topic, *partition))
     }
 
-    /// Keeps an offset until the transaction ends.
+    /// Stores a pending offset until its transaction ends.
     pub(crate) fn put(&mut self, producer_id: i64, of: Of, value: OffsetValue) {
         self.last_order += 1;
         let waiting = Waiting {
@@ -109,7 +109,7 @@ impl Pending {
         }
     }
 
-    /// An offset was committed outside of transactions: what came before it never counts.
+    /// Marks a partition's pending offsets as superseded by a non-transactional commit.
     pub(crate) fn outdate(&mut self, group: &Arc<str>, topic: &Arc<str>, partition: i32) {
         self.outdate_before((group.clone(), topic.clone(), partition), u64::MAX);
     }
@@ -121,7 +121,7 @@ impl Pending {
         }
     }
 
-    /// A partition's offset was deleted, with whatever waits.
+    /// Discards all pending offsets of a partition whose offset was deleted.
     pub(crate) fn remove(&mut self, group: &Arc<str>, topic: &Arc<str>, partition: i32) {
         let of = (group.clone(), topic.clone(), partition);
         for (producer_id, waiting) in self.by_partition.remove(&of).unwrap_or_default() {
@@ -139,7 +139,8 @@ impl Pending {
         }
     }
 
-    /// A transaction ends: what it had for each partition, with whether that counts if it commits.
+    /// Removes a transaction's pending offsets. Returns each partition with the offset to apply, or `None` if it was
+    /// aborted or superseded.
     pub(crate) fn end(
         &mut self,
         producer_id: i64,
@@ -167,17 +168,17 @@ impl Pending {
         ended
     }
 
-    /// Panics if they contradict themselves.
+    /// Panics if an invariant is violated.
     pub(crate) fn check_invariants(&self) {
         let mut sum = 0;
         for (of, all) in &self.by_partition {
-            assert!(!all.is_empty(), "nothing waits");
+            assert!(!all.is_empty(), "partition entry has no pending offsets");
             for (producer_id, waiting) in all {
                 assert!(self.by_producer[producer_id].contains(of));
                 sum += bytes(of, waiting);
             }
         }
-        assert_eq!(sum, self.bytes, "bytes of pending offsets");
+        assert_eq!(sum, self.bytes, "memory accounting of pending offsets is wrong");
         let by_partition: usize = self.by_partition.values().map(BTreeMap::len).sum();
         let by_producer: usize = self.by_producer.values().map(BTreeSet::len).sum();
         assert_eq!(by_partition, by_producer);

@@ -22,7 +22,7 @@ fn fetch(rig: &mut Rig, wanted: WantedOffsets) -> FetchedOffsets {
     };
     match rig.ask(Request::Fetch(fetch)) {
         Reply::Fetched(Ok(fetched)) => fetched,
-        other => panic!("no offsets: {other:?}"),
+        other => panic!("expected a successful OffsetFetch reply, got {other:?}"),
     }
 }
 
@@ -135,8 +135,7 @@ fn members_commit_in_their_generation_and_outsiders_while_there_are_none() {
     assert_eq!(rig.commit(fenced), [Err(GroupError::UnknownMemberId)]);
     assert_eq!(rig.offset("g", "alpha", 0), 1);
     assert_eq!(rig.commit(member_commit(&ids[0], generation, 2)), [Ok(())]);
-    // While others join again, a member may still commit; once it has joined anew, it may not
-    // before it has synced.
+    // A member may commit during PreparingRebalance, but not between the end of the join phase and the assignment.
     let new = rig.send(Request::Join(old_join("g")));
     assert_eq!(rig.commit(member_commit(&ids[0], generation, 3)), [Ok(())]);
     let again = ids.iter().map(|id| crate::testing::join("g", id));
@@ -208,8 +207,8 @@ fn offsets_of_a_group_expire_after_it_became_empty_and_those_it_reads_never() {
         rig.machine
             .handle(&moment, &rig.topics, to, Request::Heartbeat(beat));
     }
-    assert_eq!(rig.offset("g", "alpha", 0), 1, "it is read");
-    assert_eq!(rig.offset("g", "beta", 0), -1, "nobody reads it");
+    assert_eq!(rig.offset("g", "alpha", 0), 1, "offsets of a subscribed topic must not expire");
+    assert_eq!(rig.offset("g", "beta", 0), -1, "offsets of an unsubscribed topic must expire");
     rig.ask(Request::Leave(leave("g", &ids[0], None)));
     rig.pass(7 * DAY_MS as u64 - 1);
     assert_eq!(rig.offset("g", "alpha", 0), 1);
@@ -275,7 +274,7 @@ fn offsets_are_deleted_unless_the_group_reads_the_topic() {
         };
         match rig.ask(Request::DeleteOffsets(delete)) {
             Reply::OffsetsDeleted(result) => result,
-            other => panic!("no deletion: {other:?}"),
+            other => panic!("expected an OffsetDelete reply, got {other:?}"),
         }
     };
     assert!(matches!(
@@ -307,7 +306,7 @@ fn offsets_are_deleted_unless_the_group_reads_the_topic() {
         delete(&mut rig, "s"),
         Ok(vec![Ok(()), Ok(()), Ok(()), unknown()])
     );
-    assert_eq!(rig.state("s"), "Dead", "its offsets alone made it a group");
+    assert_eq!(rig.state("s"), "Dead", "a simple group must be removed with its last offset");
 }
 
 #[test]
@@ -410,7 +409,7 @@ fn a_full_machine_takes_no_further_offset_and_goes_on_with_those_it_has() {
     }
     let longer = rig.commit(commit("g", "alpha", &"m".repeat(65)));
     assert!(matches!(longer[0], Err(GroupError::CommitLimitReached(_))));
-    assert_eq!(rig.machine.bytes(), taken, "what is there goes on");
+    assert_eq!(rig.machine.bytes(), taken, "replacing offsets must not use more memory");
 }
 
 #[test]
@@ -429,7 +428,7 @@ fn names_are_counted() {
     assert!(rig.machine.bytes() - before > 10 * (2 * 10_000 + 249));
     rig.topics.0.remove(&topic);
     rig.topics_changed();
-    assert_eq!(rig.machine.bytes(), before, "all of it is given back");
+    assert_eq!(rig.machine.bytes(), before, "all memory must be released");
 }
 
 #[test]
@@ -470,9 +469,9 @@ fn what_nobody_asked_for_waits_until_something_can_be_written() {
     let written = rig.log.len();
     rig.now += Duration::from_millis(20 * DAY_MS as u64);
     rig.pass(3_000);
-    assert_eq!(rig.log.len(), written, "neither removed nor expired");
+    assert_eq!(rig.log.len(), written, "no records may be written while the disk is full");
     let shown = ["alpha", "beta"].map(|topic| rig.offset("g", topic, 0));
-    assert_eq!(shown, [-1, 1], "of a deleted topic nothing is shown");
+    assert_eq!(shown, [-1, 1], "offsets of a deleted topic must be hidden");
     rig.is_full = false;
     rig.pass(1_000);
     assert_eq!(rig.live(), 0);

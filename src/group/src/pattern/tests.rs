@@ -87,7 +87,7 @@ fn octal_digits_are_a_character() {
     assert!(matches("a\\0b", "a\0b"));
     assert!(matches("\\608", "08"));
     assert!(matches("\\055\\56", "-."));
-    assert!(reason("\\18").contains("not a valid"), "it names a group");
+    assert!(reason("\\18").contains("not a valid"), "backreferences must be rejected");
     assert!(reason("\\8").contains("not a valid"));
 }
 
@@ -187,7 +187,7 @@ fn empty_repetitions_count_towards_the_program_size() {
     assert!(matches(r"(((){1000}){1000}){1000}", ""));
 }
 
-/// Letters `a` and `b` in an order that makes almost every byte a new DFA state.
+/// Generates a string of `a` and `b` in which almost every byte leads to a new DFA state.
 fn irregular_name(bytes: usize) -> String {
     let mut seed = 1_u64;
     let letter = |_| {

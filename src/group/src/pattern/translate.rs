@@ -13,23 +13,23 @@ const UNICODE_CLASSES_MAX: usize = 64;
 const FOLDED_CLASSES_MAX: usize = 4;
 /// Ranges that end below this code point are cheap to case-fold.
 const SMALL_RANGE_END: char = '\u{100}';
-/// The names that may stand in `[:alpha:]`.
+/// The valid names of POSIX classes such as `[:alpha:]`.
 const CLASSES: [&str; 14] = [
     "alnum", "alpha", "ascii", "blank", "cntrl", "digit", "graph", "lower", "print", "punct",
     "space", "upper", "word", "xdigit",
 ];
-/// RE2's bound on a count of repetitions.
+/// RE2's maximum repetition count.
 const REPEAT_MAX: u32 = 1_000;
 
 fn is_octal(character: char) -> bool {
     character.is_digit(8)
 }
 
-/// Rewrites RE2's syntax as the engine's.
+/// A translator from RE2 syntax to `regex-syntax` syntax.
 pub(super) struct Translator<'a> {
     rest: &'a str,
     out: String,
-    /// Whether a repetition stands just before: RE2 does not let another one follow.
+    /// Whether the previous token was a repetition operator. RE2 does not allow two in a row.
     repeated: bool,
     /// Whether an `i` flag has occurred. Its scope is ignored, which errs on the safe side.
     may_fold: bool,
@@ -134,7 +134,7 @@ impl<'a> Translator<'a> {
         self.out.push_str(&escape(literal.encode_utf8(&mut bytes)));
     }
 
-    /// Takes a repetition of `bytes`, and the `?` that makes it lazy.
+    /// Translates a repetition operator of length `bytes`, and an optional `?` that makes it lazy.
     fn repetition(&mut self, bytes: usize) -> Result<bool, String> {
         if self.repeated {
             return Err(format!(
@@ -151,7 +151,7 @@ impl<'a> Translator<'a> {
         Ok(true)
     }
 
-    /// Takes an escape outside a class.
+    /// Translates an escape sequence outside a character class.
     fn escape(&mut self) -> Result<(), String> {
         if let Some(quoted) = self.rest.strip_prefix("\\Q") {
             let (text, rest) = quoted.split_once("\\E").unwrap_or((quoted, ""));
@@ -176,7 +176,7 @@ impl<'a> Translator<'a> {
         }
     }
 
-    /// Takes an escape that stands for characters; says whether it is a single one.
+    /// Translates an escape sequence that matches characters. Returns whether it denotes a single character.
     fn escaped_atom(&mut self) -> Result<bool, String> {
         self.bump();
         let Some(kind) = self.bump() else {
@@ -206,7 +206,7 @@ impl<'a> Translator<'a> {
                 self.octal('0');
                 Ok(true)
             }
-            // Alone it would name a group, and there is no going back to one.
+            // A single digit would be a backreference, which RE2 does not support.
             first @ '1'..='7' if self.peek().is_some_and(is_octal) => {
                 self.octal(first);
                 Ok(true)
@@ -219,7 +219,7 @@ impl<'a> Translator<'a> {
         }
     }
 
-    /// Takes up to two octal digits more: together they are a character's number.
+    /// Translates an octal escape, consuming up to two more digits.
     fn octal(&mut self, first: char) {
         let mut number = first.to_digit(8).unwrap_or(0);
         for _ in 0..2 {
@@ -232,7 +232,7 @@ impl<'a> Translator<'a> {
         self.literal(char::from_u32(number).unwrap_or('\0'));
     }
 
-    /// Takes the digits after `\x`, so that a brace there is not read as a repetition.
+    /// Copies the digits after `\x`, so that a brace there is not parsed as a repetition.
     fn hexadecimal(&mut self) {
         let end = match self.rest.strip_prefix('{') {
             Some(_) => self.rest.find('}').map_or(self.rest.len(), |at| at + 1),
@@ -246,13 +246,13 @@ impl<'a> Translator<'a> {
         self.rest = &self.rest[end..];
     }
 
-    /// Where the name in what begins as `[:alpha:]` does ends.
+    /// Returns the end position of the name, if the input starts with a POSIX class such as `[:alpha:]`.
     fn named_class_end(&self) -> Option<usize> {
         let name = self.rest.strip_prefix("[:")?;
         name.find(":]").map(|end| end + 2)
     }
 
-    /// Takes a class, in which RE2 knows neither nesting nor set operations.
+    /// Translates a character class. RE2 has no nested classes or set operations.
     fn class(&mut self) -> Result<(), String> {
         const UNCLOSED: &str = "missing closing ]";
         self.bump();
@@ -316,7 +316,7 @@ impl<'a> Translator<'a> {
         Ok(true)
     }
 
-    /// Takes what opens a group.
+    /// Translates the opening of a group.
     fn group(&mut self) -> Result<(), String> {
         let Some(flags) = self.rest.strip_prefix("(?") else {
             self.bump();
@@ -351,8 +351,7 @@ impl<'a> Translator<'a> {
     }
 }
 
-/// How many bytes a counted repetition at the beginning of `rest` takes; none if RE2 would read the
-/// brace as itself.
+/// Returns the length of a counted repetition at the start of `rest`, or `None` if RE2 treats the brace as a literal.
 fn counted(rest: &str) -> Result<Option<usize>, String> {
     let Some(end) = rest.find('}') else {
         return Ok(None);

@@ -1,4 +1,4 @@
-//! Values of committed offsets and of classic groups.
+//! Record values for committed offsets and classic groups.
 
 use std::sync::Arc;
 
@@ -15,13 +15,13 @@ const EXPIRE_MS_TAG: u32 = 10_000;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct OffsetValue {
     pub(crate) offset: i64,
-    /// -1 if none.
+    /// The leader epoch, or -1 if absent.
     pub(crate) leader_epoch: i32,
     pub(crate) metadata: Arc<str>,
     pub(crate) commit_ms: i64,
-    /// From commits that said how long to keep the offset.
+    /// The expiry time, if the commit specified a retention time.
     pub(crate) expire_ms: Option<i64>,
-    /// The nil id if not known.
+    /// The topic ID, or nil if unknown.
     pub(crate) topic: Uuid,
 }
 
@@ -84,12 +84,12 @@ impl OffsetValue {
 /// A classic group (key 2).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct GroupValue {
-    /// Empty if it has none.
+    /// The protocol type, or empty if the group has none.
     pub(crate) protocol_type: Arc<str>,
     pub(crate) generation: i32,
     pub(crate) protocol: Option<Arc<str>>,
     pub(crate) leader: Option<Arc<str>>,
-    /// Since when the group is in its state; -1 if not known.
+    /// The time of the last state change in Unix milliseconds, or -1 if unknown.
     pub(crate) state_since_ms: i64,
     pub(crate) members: Vec<MemberValue>,
 }
@@ -101,7 +101,7 @@ pub(crate) struct MemberValue {
     pub(crate) instance: Option<Arc<str>>,
     pub(crate) client_id: Arc<str>,
     pub(crate) client_host: Arc<str>,
-    /// -1 if not known.
+    /// The rebalance timeout, or -1 if unknown.
     pub(crate) rebalance_timeout_ms: i32,
     pub(crate) session_timeout_ms: i32,
     pub(crate) subscription: Bytes,
@@ -134,7 +134,7 @@ impl GroupValue {
         })
     }
 
-    /// Version 3.
+    /// Encodes version 3.
     pub(crate) fn encode(&self) -> Bytes {
         let mut writer = Writer::new(3);
         writer.string(&self.protocol_type);

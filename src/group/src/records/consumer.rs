@@ -1,4 +1,4 @@
-//! Values of groups of the new protocol. All have version 0 alone, and are flexible.
+//! Record values for consumer-protocol (KIP-848) groups. All use version 0 and the flexible encoding.
 
 use std::sync::Arc;
 
@@ -27,11 +27,11 @@ fn write_strings(writer: &mut Writer, texts: &[Arc<str>]) {
     }
 }
 
-/// A group (key 3).
+/// A group's metadata (key 3).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ConsumerGroupValue {
     pub(crate) epoch: i32,
-    /// Of the topics that the group is subscribed to; 0 if there are none.
+    /// The hash of the subscribed topics' metadata, or 0 if there are none.
     pub(crate) metadata_hash: i64,
 }
 
@@ -53,7 +53,7 @@ impl ConsumerGroupValue {
     }
 }
 
-/// Tag 0, unless it has its default, 0.
+/// Writes `value` as tagged field 0, omitting it if it is the default, 0.
 fn write_i64_tag(writer: &mut Writer, value: i64) {
     if value == 0 {
         writer.tags(&[]);
@@ -62,7 +62,7 @@ fn write_i64_tag(writer: &mut Writer, value: i64) {
     }
 }
 
-/// A member (key 5).
+/// A member's metadata (key 5).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ConsumerMemberValue {
     pub(crate) instance: Option<Arc<str>>,
@@ -75,11 +75,11 @@ pub(crate) struct ConsumerMemberValue {
     pub(crate) scoped_regex: Option<Arc<str>>,
     pub(crate) rebalance_timeout_ms: i32,
     pub(crate) assignor: Option<Arc<str>>,
-    /// Of a member that speaks the classic protocol.
+    /// Present if the member uses the classic protocol.
     pub(crate) classic: Option<ClassicMetadata>,
 }
 
-/// What a member that speaks the classic protocol told when it joined.
+/// The JoinGroup metadata of a member that uses the classic protocol.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ClassicMetadata {
     pub(crate) session_timeout_ms: i32,
@@ -123,7 +123,7 @@ impl ConsumerMemberValue {
         writer.compact_nullable_string(self.topic_regex.as_deref());
         writer.i32(self.rebalance_timeout_ms);
         writer.compact_nullable_string(self.assignor.as_deref());
-        // Kafka says that there is none, rather than nothing.
+        // Kafka writes an explicit null here instead of omitting the tagged field.
         let classic = self
             .classic
             .as_ref()
@@ -141,7 +141,7 @@ impl ConsumerMemberValue {
 }
 
 impl ClassicMetadata {
-    /// A nullable struct: a number says whether it is there.
+    /// Decodes a nullable struct, which starts with a presence marker.
     fn decode(reader: &mut Reader<'_>) -> Result<Option<ClassicMetadata>, RecordError> {
         if reader.uvarint()? == 0 {
             return Ok(None);
@@ -179,7 +179,7 @@ impl ClassicMetadata {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct TargetEpochValue {
     pub(crate) epoch: i32,
-    /// When it was computed; 0 if not known.
+    /// When the assignment was computed, in Unix milliseconds, or 0 if unknown.
     pub(crate) timestamp_ms: i64,
 }
 
@@ -206,7 +206,7 @@ impl TargetEpochValue {
 pub(crate) struct AssignedTopic {
     pub(crate) topic: Uuid,
     pub(crate) partitions: Vec<i32>,
-    /// The epoch at which each was assigned, where known (key 8 alone).
+    /// The epoch at which each partition was assigned, if known (key 8 only).
     pub(crate) epochs: Option<Vec<i32>>,
 }
 
@@ -237,7 +237,7 @@ fn write_assigned(writer: &mut Writer, topics: &[AssignedTopic]) {
     }
 }
 
-/// What a member is to have (key 7).
+/// A member's target assignment (key 7).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct TargetMemberValue {
     pub(crate) topics: Vec<AssignedTopic>,
@@ -260,12 +260,12 @@ impl TargetMemberValue {
     }
 }
 
-/// What a member has (key 8).
+/// A member's current assignment (key 8).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct CurrentValue {
     pub(crate) epoch: i32,
     pub(crate) previous_epoch: i32,
-    /// 0 stable, 1 to revoke, 2 waiting for others to release, 127 not known.
+    /// 0 is stable, 1 unrevoked partitions, 2 unreleased partitions, 127 unknown.
     pub(crate) state: i8,
     pub(crate) assigned: Vec<AssignedTopic>,
     pub(crate) to_revoke: Vec<AssignedTopic>,
@@ -298,11 +298,11 @@ impl CurrentValue {
     }
 }
 
-/// The topics that a regular expression stands for (key 16).
+/// The topics that match a regular expression (key 16).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct RegexValue {
     pub(crate) topics: Vec<Arc<str>>,
-    /// Of the topics it was resolved with.
+    /// The metadata version with which the expression was resolved.
     pub(crate) version: i64,
     pub(crate) timestamp_ms: i64,
 }

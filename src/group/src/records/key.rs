@@ -1,4 +1,4 @@
-//! What a record is about.
+//! Record keys of `__consumer_offsets`.
 
 use std::sync::Arc;
 
@@ -7,35 +7,35 @@ use tailwater_coordinator::{Reader, Record, Writer};
 
 use super::RecordError;
 
-/// A record's key. The version it begins with says of what kind the record is.
+/// A record key. Its leading version number identifies the record type.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Key {
-    /// 0 and 1: a committed offset. Both mean the same; 1 is written.
+    /// Versions 0 and 1: a committed offset. They are equivalent, and 1 is written.
     Offset {
         group: Arc<str>,
         topic: Arc<str>,
         partition: i32,
     },
-    /// 2: a classic group.
+    /// Version 2: a classic group.
     Group { group: Arc<str> },
-    /// 3: a group of the new protocol.
+    /// Version 3: a consumer-protocol group.
     ConsumerGroup { group: Arc<str> },
-    /// 4: the partitions of its topics. Kafka 4.3 writes tombstones of it only.
+    /// Version 4: a consumer-protocol group's partition metadata. Kafka 4.3 writes only tombstones for it.
     ConsumerPartitions { group: Arc<str> },
-    /// 5: a member of the new protocol.
+    /// Version 5: a consumer-protocol member's metadata.
     ConsumerMember { group: Arc<str>, member: Arc<str> },
-    /// 6: the epoch of the target assignment.
+    /// Version 6: the epoch of the target assignment.
     TargetEpoch { group: Arc<str> },
-    /// 7: what a member is to have.
+    /// Version 7: a member's target assignment.
     TargetMember { group: Arc<str>, member: Arc<str> },
-    /// 8: what a member has.
+    /// Version 8: a member's current assignment.
     CurrentMember { group: Arc<str>, member: Arc<str> },
-    /// 16: the topics that a regular expression stands for.
+    /// Version 16: the topics that match a regular expression.
     Regex { group: Arc<str>, regex: Arc<str> },
 }
 
 impl Key {
-    /// Reads a key; none is of a kind not known here.
+    /// Decodes a key. Returns `None` for an unknown record type.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Option<Key>, RecordError> {
         let mut reader = Reader::new(bytes);
         let version = reader.i16()?;
@@ -80,7 +80,7 @@ impl Key {
         }))
     }
 
-    /// The key's bytes.
+    /// Encodes the key.
     pub(crate) fn encode(&self) -> Bytes {
         let mut writer = Writer::new(self.version());
         writer.string(self.group());
@@ -103,7 +103,7 @@ impl Key {
         writer.finish()
     }
 
-    /// The group that the record belongs to.
+    /// Returns the ID of the group that the record belongs to.
     pub(crate) fn group(&self) -> &Arc<str> {
         match self {
             Key::Offset { group, .. }
@@ -132,7 +132,7 @@ impl Key {
         }
     }
 
-    /// A record with this key.
+    /// Builds a record with this key.
     pub(crate) fn record(&self, value: Bytes) -> Record {
         Record {
             key: self.encode(),
@@ -140,7 +140,7 @@ impl Key {
         }
     }
 
-    /// A record that takes away what the key is about.
+    /// Builds a tombstone for this key.
     pub(crate) fn tombstone(&self) -> Record {
         Record {
             key: self.encode(),

@@ -1,8 +1,8 @@
-//! The records of `__consumer_offsets`, in Kafka's own formats.
+//! The records of `__consumer_offsets`, in Kafka's formats.
 //!
-//! Keys are of the old, non-flexible form, values of classic groups too; those of the new protocol
-//! are flexible. Written are the versions that Kafka 4.3 writes; read are all that it reads.
-//! Bytes are always checked, and nothing that is read shares memory with the record.
+//! Keys and classic group values use the non-flexible encoding, and consumer-protocol values the flexible one. This
+//! module writes the versions that Kafka 4.3 writes and reads all versions that it reads. Input is always validated,
+//! and decoded values never share memory with the record.
 //!
 //! Source: the message definitions of Kafka's group coordinator.
 
@@ -19,7 +19,7 @@ pub(crate) use key::Key;
 
 use tailwater_coordinator::{Reader, RecordError};
 
-/// Reads a value's version and refuses one above `newest`.
+/// Reads a value's version and rejects versions above `newest`.
 fn version(reader: &mut Reader<'_>, key: i16, newest: i16) -> Result<i16, RecordError> {
     let version = reader.i16()?;
     if (0..=newest).contains(&version) {
@@ -29,7 +29,7 @@ fn version(reader: &mut Reader<'_>, key: i16, newest: i16) -> Result<i16, Record
     }
 }
 
-/// Reads tagged fields of which only tag 0 is known: what `read` makes of that one, if it is there.
+/// Reads tagged fields, decoding tag 0 with `read` if present and skipping all others.
 fn first_tag<'a, T>(
     reader: &mut Reader<'a>,
     read: impl Fn(&mut Reader<'a>) -> Result<T, RecordError>,

@@ -128,10 +128,9 @@ fn a_count_that_lies_takes_no_memory() {
     ));
 }
 
-/// What a Kafka 4.3.0 wrote while a static classic member joined, committed and was removed, a
-/// member of the new protocol subscribed by a regular expression, a classic one joined and left
-/// beside it, and offsets and groups were deleted: a key and a value a line, in hexadecimal, with a
-/// dash for a tombstone.
+/// Records captured from Kafka 4.3.0. A static classic member joined, committed and was removed; a consumer-protocol
+/// member subscribed by regular expression; a classic member joined and left that group; and offsets and groups were
+/// deleted. Each line has a key and a value in hexadecimal, with a dash for a tombstone.
 const WRITTEN_BY_KAFKA: &str = include_str!("kafka-4.3.0.txt");
 
 fn unhex(text: &str) -> Bytes {
@@ -146,7 +145,7 @@ fn again(key: &Key, value: &[u8]) -> Bytes {
         Key::Offset { .. } => OffsetValue::decode(value).unwrap().encode(),
         Key::Group { .. } => GroupValue::decode(value).unwrap().encode(),
         Key::ConsumerGroup { .. } => ConsumerGroupValue::decode(value).unwrap().encode(),
-        Key::ConsumerPartitions { .. } => panic!("no longer written"),
+        Key::ConsumerPartitions { .. } => panic!("Kafka 4.3 writes only tombstones for this key"),
         Key::ConsumerMember { .. } => ConsumerMemberValue::decode(value).unwrap().encode(),
         Key::TargetEpoch { .. } => TargetEpochValue::decode(value).unwrap().encode(),
         Key::TargetMember { .. } => TargetMemberValue::decode(value).unwrap().encode(),

@@ -53,7 +53,7 @@ fn who_joins_again_is_not_counted_twice() {
     let to = rig.send(Request::Join(again));
     rig.pass(0);
     rig.joined(to);
-    // It comes back without its id.
+    // The static member rejoins without its member ID.
     let to = rig.send(Request::Join(first));
     rig.pass(0);
     rig.joined(to);
@@ -97,9 +97,9 @@ fn a_subscription_that_would_not_fit_a_batch_is_refused() {
     };
     let mut beat = |request| match rig.ask(Request::ConsumerHeartbeat(request)) {
         Reply::ConsumerHeartbeat(result) => result.map(|reply| reply.member_epoch),
-        other => panic!("no heartbeat: {other:?}"),
+        other => panic!("unexpected reply to a heartbeat: {other:?}"),
     };
     assert_eq!(beat(heartbeat(101, 0)), Err(GroupError::RecordsTooLarge));
     assert_eq!(beat(heartbeat(60, 0)), Ok(1));
-    assert_eq!(beat(heartbeat(60, 1)), Ok(1), "it is not counted twice");
+    assert_eq!(beat(heartbeat(60, 1)), Ok(1), "an unchanged subscription must not be counted twice");
 }

@@ -23,7 +23,7 @@ pub struct Expected {
     pub issuer: Option<String>,
     /// `sasl.oauthbearer.expected.audience`. If empty, a signed token must not have an audience.
     pub audience: Vec<String>,
-    /// How far the provider's clock may differ from ours.
+    /// The allowed difference between the provider's clock and the broker's.
     pub clock_skew_ms: u64,
     /// The claim that holds the user's name.
     pub name_claim: String,

@@ -18,9 +18,9 @@ use crate::keystore::Keystore;
 pub(super) struct Trust {
     /// All trusted certificates. A peer may present one of them as its own.
     certificates: Vec<CertificateDer<'static>>,
-    /// Those that may issue other certificates.
+    /// The trusted certificates that may issue other certificates.
     anchors: Vec<TrustAnchor<'static>>,
-    /// The subjects of all, which a listener sends so that a client can choose a certificate.
+    /// The subjects of all trusted certificates, which a listener sends so that a client can choose a certificate.
     pub(super) subjects: Vec<DistinguishedName>,
 }
 

@@ -80,7 +80,7 @@ impl ClientCertVerifier for ClientVerifier {
     }
 }
 
-/// How a client checks that a certificate is for the host it connects to.
+/// The method by which a client verifies the broker's host name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HostnameCheck {
     Disabled,

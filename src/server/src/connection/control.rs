@@ -1,4 +1,4 @@
-//! What the rest of the shard knows of a connection, and what it can tell it.
+//! Connection state that is visible to the rest of the shard, and commands to the connection.
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
@@ -12,18 +12,18 @@ use tailwater_shards::{Instant, now, poll_began};
 use super::Holding;
 use crate::census::ConnectionInfo;
 
-/// What a connection has been told.
+/// A command to a connection, in increasing severity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Order {
-    /// Go on.
+    /// Keep serving requests.
     Serve,
-    /// Begin nothing more, answer what is in flight, end.
+    /// Start no new requests, finish those in flight, then close.
     Drain,
-    /// End now.
+    /// Close immediately.
     Close,
 }
 
-/// Shared by a connection's task and its shard's registry.
+/// State shared between a connection's task and its shard's registry.
 #[derive(Debug)]
 pub(crate) struct Control {
     order: Cell<Order>,
@@ -33,23 +33,23 @@ pub(crate) struct Control {
     parked: Cell<bool>,
     opened: Instant,
     peer: Option<SocketAddr>,
-    /// The client's name for itself.
+    /// The client ID.
     client: RefCell<Arc<str>>,
     requests: Cell<u64>,
     received: Cell<u64>,
     sent: Cell<u64>,
-    /// The largest frame that its client may send now: less before it has logged in.
+    /// The current frame size limit, which is lower before authentication.
     pub(crate) frame_bytes_max: Cell<usize>,
-    /// When its client has to have logged in, if it has yet to.
+    /// The deadline for authentication; `None` once authenticated.
     pub(crate) login_due: Cell<Option<Instant>>,
-    /// Until then nothing more of it is begun: it has used up a quota.
+    /// No new request starts before this time, because the client exceeded a quota.
     pub(crate) muted_until: Cell<Option<Instant>>,
-    /// Whether the processor's time counts that its requests take, and what has not been counted yet.
+    /// Whether CPU time is measured for a request quota, and the time not yet charged to it.
     pub(crate) is_timed: Cell<bool>,
     pub(crate) spent: Cell<Duration>,
-    /// Who has logged in, as operators see it.
+    /// The authenticated principal, for the admin API.
     user: RefCell<Arc<str>>,
-    /// What it holds of its shard's memory.
+    /// The connection's memory usage and I/O progress.
     pub(crate) holding: Rc<Holding>,
 }
 
@@ -77,12 +77,12 @@ impl Control {
         }
     }
 
-    /// What was said last.
+    /// Returns the current command.
     pub(crate) fn order(&self) -> Order {
         self.order.get()
     }
 
-    /// Tells the connection; an order is never taken back.
+    /// Sends a command to the connection. A command never overrides a more severe one.
     pub(crate) fn tell(&self, order: Order) {
         if order <= self.order.get() {
             return;
@@ -91,7 +91,7 @@ impl Control {
         self.wake();
     }
 
-    /// Has the connection look at all it waits for.
+    /// Wakes the connection's task, so that it polls everything it waits for.
     pub(crate) fn wake(&self) {
         let waker = self.waker.borrow_mut().take();
         if let Some(waker) = waker {
@@ -99,7 +99,7 @@ impl Control {
         }
     }
 
-    /// Wakes this task at the next order.
+    /// Registers the task to be woken by the next command.
     pub(crate) fn register(&self, cx: &Context<'_>) {
         let mut waker = self.waker.borrow_mut();
         match waker.as_mut() {
@@ -108,37 +108,37 @@ impl Control {
         }
     }
 
-    /// So many bytes have just come.
+    /// Records that `bytes` bytes were received.
     pub(crate) fn came(&self, bytes: usize) {
         self.last_active.set(poll_began());
         self.received.set(self.received.get() + bytes as u64);
     }
 
-    /// A request has been answered at `at`; `sent` bytes have gone in all.
+    /// Records that a response was sent at `at`. `sent` is the connection's total of bytes sent.
     pub(crate) fn answered(&self, sent: usize, at: Instant) {
         self.last_active.set(at);
         self.requests.set(self.requests.get() + 1);
         self.sent.set(sent as u64);
     }
 
-    /// The client has another name for itself than before.
+    /// Records a changed client ID.
     pub(crate) fn calls_itself(&self, name: Arc<str>) {
         *self.client.borrow_mut() = name;
     }
 
-    /// Somebody has logged in.
+    /// Records the authenticated principal and lifts the pre-authentication limits.
     pub(crate) fn is_used_by(&self, user: Arc<str>) {
         *self.user.borrow_mut() = user;
         self.login_due.set(None);
         self.frame_bytes_max.set(usize::MAX);
     }
 
-    /// Who is at the other end; none if that cannot be told any more.
+    /// Returns the client's address, if it is known.
     pub(crate) fn peer(&self) -> Option<SocketAddr> {
         self.peer
     }
 
-    /// What operators are told.
+    /// Returns a snapshot for the admin API.
     pub(crate) fn told(&self, shard: u16, at: Instant) -> ConnectionInfo {
         ConnectionInfo {
             shard,
@@ -154,7 +154,7 @@ impl Control {
         }
     }
 
-    /// Does some of the connection's work, and notes the time that it takes if its user has a quota of that.
+    /// Runs `work`, and measures its duration if the client has a request quota.
     pub(crate) fn timed<T>(&self, work: impl FnOnce() -> T) -> T {
         let began = self.is_timed.get().then(now);
         let done = work();
@@ -164,23 +164,22 @@ impl Control {
         done
     }
 
-    /// Says whether anything is in flight; a parked fetch is.
+    /// Sets whether any request is in flight, including a waiting fetch.
     pub(crate) fn set_busy(&self, busy: bool) {
         self.busy.set(busy);
     }
 
-    /// Says whether what is in flight waits for something to happen, for as long as its client
-    /// likes: a fetch.
+    /// Sets whether the request in flight is a long poll, such as a fetch, whose duration the client controls.
     pub(crate) fn set_parked(&self, parked: bool) {
         self.parked.set(parked);
     }
 
-    /// See [`Control::set_parked`].
+    /// Returns whether the request in flight is a long poll.
     pub(crate) fn is_parked(&self) -> bool {
         self.parked.get()
     }
 
-    /// How long nothing has happened, if nothing is in flight.
+    /// Returns the time since the last activity, or `None` if a request is in flight.
     pub(crate) fn idle_for(&self, at: Instant) -> Option<Duration> {
         (!self.busy.get()).then(|| at - self.last_active.get())
     }

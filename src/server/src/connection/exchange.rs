@@ -1,4 +1,4 @@
-//! A request and its reply: the one structure that a connection has of them, from the frame to the socket.
+//! The state of one request on a connection, from its frame until its response is sent.
 
 use tailwater_shards::Instant;
 use tailwater_wire::Encoded;
@@ -7,39 +7,38 @@ use crate::admission::Admission;
 use crate::stages::Stages;
 use crate::whose::Whose;
 
-/// See the module.
+/// A request together with its response and timings.
 pub(crate) struct Exchange<R> {
-    /// What the service keeps.
+    /// The service's state for the request.
     pub(crate) request: R,
     pub(crate) begins: Begins,
     pub(crate) frame_bytes: usize,
     pub(crate) stages: Stages,
-    /// Empty until the service says that it is ready.
+    /// Empty until the service reports that the response is ready.
     pub(crate) reply: Reply,
 }
 
-/// When a request may begin on its connection, and how long it may take.
+/// When a request may start relative to others on its connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Begins {
-    /// When all before it are answered.
+    /// Starts after all earlier responses are sent.
     Alone,
-    /// The same; then it waits for something to happen, and is forgotten when its client goes.
+    /// Starts after all earlier responses are sent, then may wait for a long time. Cancelled if the client disconnects.
     AloneAndParks,
-    /// While earlier ones of its kind are in flight.
+    /// May start while earlier requests are in flight.
     Overlapping,
 }
 
-/// What leaves the connection for one request.
+/// The outgoing result of one request.
 #[derive(Debug, Default)]
 pub(crate) struct Reply {
-    /// The answer as it goes to the socket; without pieces for a request that has none, or that overlaps others.
+    /// The encoded response. Empty for pipelined requests and for requests without a response.
     pub(crate) answer: Encoded,
-    /// Held until the answer has left.
+    /// Resources held until the response is sent.
     pub(crate) admission: Admission,
-    /// Whether the connection ends once this has left: the only way to tell an `acks=0`
-    /// producer of an error.
+    /// Whether to close the connection after sending. This is the only way to signal an error to an `acks=0` producer.
     pub(crate) then_close: bool,
-    /// Of a request that operators are to be told of.
+    /// Set if the request is to be recorded as slow or explained.
     pub(crate) whose: Option<Box<Whose>>,
 }
 
@@ -59,12 +58,12 @@ impl<R> Exchange<R> {
         self.begins == Begins::Overlapping
     }
 
-    /// The reply has left: the request is over, and is recorded.
+    /// Records the request's timings once its response is sent.
     pub(super) fn replied(&mut self, at: Instant) {
         self.stages.replied(at);
         if let Some(whose) = self.reply.whose.take() {
             whose.tell(&self.stages);
         }
-        tracing::trace!(stages = ?self.stages, "answered");
+        tracing::trace!(stages = ?self.stages, "response sent");
     }
 }

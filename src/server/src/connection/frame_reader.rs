@@ -1,13 +1,13 @@
-//! Frames out of a byte stream, charged to the shard's request memory.
+//! Splits a byte stream into length-prefixed frames and charges them to the shard's request memory. Does not interpret
+//! their contents.
 //!
-//! Owns the bytes between two frames. It must not know what a frame holds.
+//! A frame is charged in full: a small one once it is complete, a larger one once its first [`SMALL_FRAME_BYTES_MAX`]
+//! bytes have arrived. Read-ahead bytes are charged too, except up to [`READ_STEP_UNCHARGED_BYTES`] or while the
+//! connection waits for memory. A connection holds no other uncharged input.
 //!
-//! A frame is charged whole: a small one once it is there, a larger one when its first
-//! [`SMALL_FRAME_BYTES_MAX`] are; what is read ahead of frames is charged too, but for
-//! [`READ_STEP_UNCHARGED_BYTES`], or as long as its connection waits for memory. That much a connection
-//! holds uncharged, and no more. Invariants: no frame leaves and no buffer grows past that before
-//! it is charged; a frame's buffer is never larger than the first step or [`FRAME_GROWTH_FACTOR`]
-//! times what has arrived of it, so an announced length takes no memory by itself.
+//! Invariants: no frame is returned, and no buffer grows past those sizes, before it is charged. A frame's buffer is
+//! never larger than the first step or [`FRAME_GROWTH_FACTOR`] times the bytes received, so a declared length alone
+//! allocates nothing.
 
 use std::cell::RefCell;
 use std::io;
@@ -29,15 +29,15 @@ use crate::request_memory::{Charge, RequestMemory};
 
 const _: () = assert!(
     READ_STEP_BYTES <= SMALL_FRAME_BYTES_MAX,
-    "what one read brings of a frame fits its first buffer"
+    "one read must fit in a frame's first buffer"
 );
 
-/// Where bytes come from.
+/// A readable byte stream.
 pub(crate) trait ByteSource {
-    /// Reads some bytes; zero means that the peer sends no more.
+    /// Reads some bytes; zero means end of stream.
     fn poll_read(&self, cx: &mut Context<'_>, into: &mut [u8]) -> Poll<io::Result<usize>>;
 
-    /// The next few bytes, if the source has them in a buffer of their own, which they fill by half at least.
+    /// Takes the next bytes without copying, if the source has them in an owned buffer that is at least half full.
     fn poll_received(&self, _: &mut Context<'_>) -> Poll<io::Result<Option<Vec<u8>>>> {
         Poll::Ready(Ok(None))
     }
@@ -53,35 +53,35 @@ impl ByteSource for Rc<Transport> {
     }
 }
 
-/// One buffer of a shard that its sockets are read into, one poll at a time.
+/// A read buffer shared by all sockets of a shard, borrowed for one poll at a time.
 pub(crate) type Scratch = Rc<RefCell<Box<[u8]>>>;
 
-/// A fresh scratch buffer for a shard.
+/// Allocates a shard's scratch buffer.
 pub(crate) fn scratch() -> Scratch {
     Rc::new(RefCell::new(vec![0; READ_STEP_BYTES].into_boxed_slice()))
 }
 
-/// A request's bytes, without their length, and what they cost.
+/// A request's bytes without the length prefix, and their memory reservation.
 #[derive(Debug)]
 pub(crate) struct Frame {
     pub(crate) bytes: Bytes,
     pub(crate) charge: Charge,
-    /// When its length had come, and when all of it.
+    /// When the length prefix arrived, and when the frame was complete.
     pub(crate) began: Instant,
     pub(crate) read: Instant,
 }
 
-/// Why no more frames come from a stream. All of them close its connection.
+/// An error while reading frames. Every variant closes the connection.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FrameError {
     #[error("{0}")]
     Length(#[from] WireError),
-    #[error("the stream ended inside a frame, after {arrived} of its bytes")]
+    #[error("connection closed in the middle of a request, after {arrived} bytes")]
     EndedInside { arrived: usize },
     #[error("reading failed: {0}")]
     Io(#[from] io::Error),
     #[error(
-        "it speaks TLS, and this listener does not: the client's security.protocol is to be PLAINTEXT or SASL_PLAINTEXT here"
+        "TLS client on a plaintext listener; set the client's security.protocol to PLAINTEXT or SASL_PLAINTEXT"
     )]
     SpeaksTls,
 }
@@ -95,29 +95,30 @@ pub(crate) struct FrameReader<R> {
     ahead: Ahead,
 }
 
-/// Bytes that arrived behind the last frame: at most [`READ_STEP_BYTES`] and a part of a length. An idle connection keeps no buffer.
+/// Bytes read past the last frame: at most [`READ_STEP_BYTES`] plus a partial length prefix. An idle connection keeps
+/// no buffer.
 #[derive(Default)]
 struct Ahead {
     bytes: Vec<u8>,
     used: usize,
-    /// If they are more than [`READ_STEP_UNCHARGED_BYTES`].
+    /// Set if the buffer exceeds [`READ_STEP_UNCHARGED_BYTES`].
     charge: Option<Charge>,
 }
 
-/// A frame that is not all there, or not charged yet.
+/// A frame that is incomplete or not yet charged.
 struct Arriving {
     length: usize,
-    /// As long as the step that is being filled.
+    /// The frame's buffer, sized to the current growth step.
     body: Vec<u8>,
     arrived: usize,
     began: Instant,
     charge: Option<Charge>,
-    /// Its place in the line for memory.
+    /// The pending memory reservation, which keeps the frame's position in the queue.
     charging: Option<LocalBoxFuture<'static, Charge>>,
 }
 
 impl<R: ByteSource> FrameReader<R> {
-    /// Reads from `source`; `control` is told what comes, and what does not.
+    /// Creates a reader for `source` that reports progress and stalls to `control`.
     pub(crate) fn new(source: R, resources: Resources, control: Rc<Control>) -> Self {
         Self {
             source,
@@ -128,7 +129,7 @@ impl<R: ByteSource> FrameReader<R> {
         }
     }
 
-    /// The next frame; `None` when the peer ended the stream between two.
+    /// Polls for the next frame. Returns `None` if the stream ends at a frame boundary.
     pub(crate) fn poll_next(
         &mut self,
         cx: &mut Context<'_>,
@@ -157,13 +158,13 @@ impl<R: ByteSource> FrameReader<R> {
         self.poll_arriving(cx).map_ok(Some)
     }
 
-    /// Gives back all that is held: no further frame is wanted.
+    /// Releases all buffers and memory. Called when no more frames will be read.
     pub(crate) fn forget(&mut self) {
         (self.arriving, self.ahead) = (None, Ahead::default());
         self.control.holding.reading.end();
     }
 
-    /// The next frame, as a connection would read it.
+    /// Reads the next frame, as a connection would.
     #[cfg(any(test, feature = "fuzzing"))]
     pub(crate) async fn next(&mut self) -> Result<Option<Frame>, FrameError> {
         let next = std::future::poll_fn(|cx| self.poll_next(cx)).await;
@@ -182,13 +183,13 @@ impl<R: ByteSource> FrameReader<R> {
         };
         let polled = self.source.poll_read(cx, &mut scratch[..step]);
         if polled.is_pending() && !self.ahead.bytes.is_empty() {
-            // A part of a length has come.
+            // Part of a length prefix has arrived.
             self.control.holding.reading.begin();
         }
         polled
     }
 
-    /// A buffer that holds exactly one frame becomes that frame, and is charged whole.
+    /// Turns a buffer that holds exactly one frame into that frame without copying, charging its full capacity.
     fn adopt_as_frame(&mut self, came: Vec<u8>) -> Result<Option<Frame>, FrameError> {
         let (memory, holding) = (&self.resources.request_memory, &self.control.holding);
         if let Some((&prefix, rest)) = came.split_first_chunk()
@@ -215,7 +216,7 @@ impl<R: ByteSource> FrameReader<R> {
             .min(self.control.frame_bytes_max.get())
     }
 
-    /// Keeps what a read has brought. A frame at its front is copied once.
+    /// Buffers the bytes of one read. A frame at the start is copied only once.
     fn take_in(&mut self, mut came: &[u8]) -> Result<Option<Frame>, FrameError> {
         self.control.came(came.len());
         let frame = match self.ahead.bytes.is_empty() {
@@ -246,8 +247,8 @@ impl<R: ByteSource> FrameReader<R> {
         Ok(frame)
     }
 
-    /// Takes a frame from the front of `bytes`, if they have its length. One that is not whole and charged at
-    /// once is left [`Arriving`].
+    /// Takes a frame from the start of `bytes` if they include its length prefix. A frame that cannot be completed and
+    /// charged immediately is stored as [`Arriving`].
     fn begin(&mut self, bytes: &mut &[u8], began: Instant) -> Result<Option<Frame>, FrameError> {
         let Some((&prefix, rest)) = bytes.split_first_chunk() else {
             return Ok(None);
@@ -256,7 +257,7 @@ impl<R: ByteSource> FrameReader<R> {
         let length = parse_length(prefix, self.bytes_max()).map_err(|error| {
             count(Counter::ClosedBadRequest);
             match prefix {
-                // The first record of a handshake.
+                // The start of a TLS handshake record.
                 [0x16, 0x03, ..] => FrameError::SpeaksTls,
                 _ => error.into(),
             }
@@ -276,7 +277,7 @@ impl<R: ByteSource> FrameReader<R> {
                 read: began,
             }));
         }
-        // What has come already counts as far as it may be kept before it is charged.
+        // Size the buffer from the bytes received, up to the limit for uncharged frames.
         let step =
             (came.len() * FRAME_GROWTH_FACTOR).clamp(FRAME_FIRST_STEP_BYTES, SMALL_FRAME_BYTES_MAX);
         let mut body = vec![0; length.min(step)];
@@ -294,11 +295,11 @@ impl<R: ByteSource> FrameReader<R> {
 
     /// Reads the rest of a frame, growing its buffer as it arrives.
     fn poll_arriving(&mut self, cx: &mut Context<'_>) -> Poll<Result<Frame, FrameError>> {
-        let frame = self.arriving.as_mut().expect("one has begun");
+        let frame = self.arriving.as_mut().expect("a frame is in progress");
         loop {
             ready!(frame.poll_fill(cx, &self.source, &self.control))?;
             if frame.charge.is_none() && frame.arrived >= frame.length.min(SMALL_FRAME_BYTES_MAX) {
-                // A connection that waits for memory holds none that others wait for.
+                // While waiting for memory, release the read-ahead charge, which others may be waiting for.
                 let charge = frame.poll_charge(cx, &self.resources.request_memory, &self.control);
                 self.ahead.charge.take_if(|_| charge.is_pending());
                 frame.charge = Some(ready!(charge));
@@ -317,10 +318,10 @@ impl<R: ByteSource> FrameReader<R> {
             frame.body.resize(grown, 0);
         }
         self.control.holding.reading.end();
-        let frame = self.arriving.take().expect("one has begun");
+        let frame = self.arriving.take().expect("a frame is in progress");
         Poll::Ready(Ok(Frame {
             bytes: Bytes::from(frame.body),
-            charge: frame.charge.expect("charged when whole, at the latest"),
+            charge: frame.charge.expect("a complete frame is charged"),
             began: frame.began,
             read: now(),
         }))
@@ -328,7 +329,7 @@ impl<R: ByteSource> FrameReader<R> {
 }
 
 impl Arriving {
-    /// Reads until the step is full.
+    /// Reads until the buffer's current growth step is full.
     fn poll_fill(
         &mut self,
         cx: &mut Context<'_>,
@@ -351,14 +352,15 @@ impl Arriving {
         Poll::Ready(Ok(()))
     }
 
-    /// Memory for the whole frame. A large one gets none behind a parked request, whose end has this polled again.
+    /// Reserves memory for the whole frame. A large frame is not charged while a long poll precedes it; it is polled
+    /// again when that request completes.
     fn poll_charge(
         &mut self,
         cx: &mut Context<'_>,
         memory: &RequestMemory,
         control: &Control,
     ) -> Poll<Charge> {
-        // From here the peer waits for us.
+        // From here on the broker, not the peer, causes any delay.
         control.holding.reading.end();
         let length = self.length;
         if length > SMALL_FRAME_BYTES_MAX && control.is_parked() && self.charging.is_none() {

@@ -1,4 +1,4 @@
-//! Frames out of streams that are cut anywhere, and what hostile ones may cost.
+//! Tests of framing at arbitrary read boundaries, and of the memory that hostile streams can take.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -10,11 +10,11 @@ use tailwater_shards::{Instant, timeout};
 use super::*;
 use crate::limits::FRAME_STILL_MAX;
 
-/// Gives its chunks one read each; then either ends or never says anything again.
+/// A source that returns one chunk per read, then either ends or stays pending forever.
 struct Chunks {
     chunks: RefCell<VecDeque<Vec<u8>>>,
     ends: bool,
-    /// The largest buffer that a read was offered.
+    /// The largest buffer passed to a read.
     offered_max: Rc<Cell<usize>>,
 }
 
@@ -96,9 +96,9 @@ fn what_is_read_ahead_is_charged_and_little_is_once_memory_is_short() {
         assert_eq!(
             held,
             (READ_STEP_BYTES - LENGTH_BYTES) as u64,
-            "a frame, and all that came behind it"
+            "the frame and the read-ahead bytes are charged"
         );
-        // Others take what they need; what is behind is read in small steps, uncharged.
+        // Once other connections hold half the memory, read-ahead is small and uncharged.
         let others = fixture
             .memory
             .charge(MEMORY as usize / 2 + 1, &Rc::default())
@@ -221,7 +221,7 @@ fn an_announced_length_costs_nothing_until_its_bytes_come() {
             let bound = READ_STEP_BYTES.max(FRAME_GROWTH_FACTOR * arrived);
             assert!(held <= bound, "{held} for {arrived}");
             frames.forget();
-            assert_eq!(memory.available(), MEMORY, "given back");
+            assert_eq!(memory.available(), MEMORY, "memory is released");
         }
     });
 }
@@ -259,7 +259,7 @@ fn a_frame_that_finds_no_memory_waits_unread_and_nobody_waits_for_its_peer_meanw
             control,
             offered_max,
         } = fixture(vec![stream], false);
-        // Others hold all there is.
+        // Other connections hold all the memory.
         let others = (MEMORY / length as u64).try_into().unwrap();
         let (mut held, nobody) = (Vec::new(), Rc::default());
         for _ in 0..others {
@@ -268,7 +268,7 @@ fn a_frame_that_finds_no_memory_waits_unread_and_nobody_waits_for_its_peer_meanw
         }
         held.retain(Result::is_ok);
         let mut next = Box::pin(frames.next());
-        // Much longer than any patience.
+        // Wait much longer than any stall timeout.
         assert!(timeout(FRAME_STILL_MAX * 10, next.as_mut()).await.is_err());
         assert_eq!(
             control.holding.reading.stands_still(Instant::from_nanos(0)),
@@ -312,8 +312,7 @@ fn a_peer_is_waited_for_from_the_first_byte_of_a_frame_to_its_last() {
 #[test]
 fn frames_never_wait_for_what_is_charged_for_bytes_read_ahead() {
     Simulation::new(1).run(async move {
-        // The largest frame takes all that large ones have, and lies behind small ones in what is
-        // read at once; two connections have the same.
+        // Two connections each read a small frame followed by one that needs the whole pool for large frames.
         let large = crate::request_memory::large_frames_bytes(1 << 20) as usize;
         let stream = [framed(&body(100)), framed(&body(large))].concat();
         let memory = RequestMemory::new(1 << 20);

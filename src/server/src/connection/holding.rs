@@ -1,13 +1,12 @@
-//! What one connection holds of its shard's memory, and since when its peer has it wait.
+//! Tracks the shard memory that a connection holds, and how long its peer has been stalled.
 //!
-//! Owns the marks of both directions. A peer has the broker wait while a frame has begun and its
-//! next bytes do not come, and while replies are there and the peer does not take them. It gets on
-//! when a frame is whole, a reply has left, or [`SLOW_PROGRESS_BYTES`] have passed.
+//! The broker waits for a peer while a frame is incomplete and no bytes arrive, or while responses are ready and the
+//! peer does not read them. The peer makes progress when a frame completes, a response is sent, or
+//! [`SLOW_PROGRESS_BYTES`] are transferred.
 //!
-//! How long a peer stands still is known as of its connection's last look at the socket, and not
-//! since: while others are served first, what the peer has sent lies there unread. The time for which
-//! the connection had been ready before it looked is the broker's, too, if [`LINE_PROGRESS_BYTES`] pass
-//! then. A peer that moves a byte now and then stands still all the same.
+//! Stall time is measured only up to the connection's last poll of the socket, because the peer's data may lie unread
+//! while other tasks run. The scheduling delay before that poll is not counted either, provided that the poll transfers
+//! [`LINE_PROGRESS_BYTES`]. A peer that trickles single bytes still counts as stalled.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -17,15 +16,14 @@ use tailwater_shards::{Instant, now, stood_in_line};
 use crate::limits::{LINE_PROGRESS_BYTES, SEEN_MAX, SLOW_PROGRESS_BYTES};
 use crate::request_memory::{POOLS, Pool};
 
-/// When a peer last got on, and the bytes that have passed since.
+/// The time of a peer's last progress, and the bytes transferred since.
 #[derive(Debug, Clone, Copy)]
 struct Mark {
     since: Instant,
-    /// When nothing could be done without the peer, last.
+    /// When the connection was last seen blocked on the peer.
     seen: Instant,
     bytes: usize,
-    /// For how long its connection had been ready before this look, and the bytes that have passed in
-    /// it.
+    /// The scheduling delay before the current poll, and the bytes transferred in this poll.
     line: Duration,
     line_bytes: usize,
 }
@@ -42,19 +40,19 @@ impl Mark {
     }
 }
 
-/// One direction.
+/// Stall tracking for one direction of a connection.
 #[derive(Debug, Default)]
 pub(crate) struct Waits(Cell<Option<Mark>>);
 
 impl Waits {
-    /// Nothing more can be done without the peer from now on, unless it was so already.
+    /// Records that the connection is blocked on the peer. An existing stall keeps its start time.
     pub(crate) fn begin(&self) {
         let at = now();
         let mark = self.0.get().unwrap_or_else(|| Mark::new(at));
         self.0.set(Some(Mark { seen: at, ..mark }));
     }
 
-    /// The connection looks at its socket again, for which it had been ready for so long.
+    /// Records the start of a poll that was preceded by the given scheduling delay.
     pub(crate) fn look(&self, line: Duration) {
         if let Some(mark) = self.0.get() {
             let line_bytes = 0;
@@ -66,7 +64,7 @@ impl Waits {
         }
     }
 
-    /// Bytes have passed.
+    /// Records transferred bytes.
     pub(crate) fn passed(&self, bytes: usize) {
         let Some(mut mark) = self.0.get() else { return };
         mark.bytes = mark.bytes.saturating_add(bytes);
@@ -79,36 +77,37 @@ impl Waits {
         self.0.set(Some(mark));
     }
 
-    /// The peer is waited for no more.
+    /// Records that the connection is no longer blocked on the peer.
     pub(crate) fn end(&self) {
         self.0.set(None);
     }
 
-    /// How long it had not got on when its connection looked last, if it is waited for and that was no more than
-    /// [`SEEN_MAX`] before `at`: what was seen earlier says nothing of now.
+    /// Returns how long the peer had been stalled at the last poll. Returns `None` if the connection is not blocked on
+    /// the peer, or if that poll is more than [`SEEN_MAX`] before `at` and thus outdated.
     pub(crate) fn stands_still(&self, at: Instant) -> Option<Duration> {
         let mark = self.0.get().filter(|mark| mark.seen + SEEN_MAX >= at)?;
         Some(mark.seen - mark.since)
     }
 
-    /// Whether it may have stood still for so long by now.
+    /// Returns whether the stall could have lasted `least` by time `at`.
     fn may_stand_still(&self, at: Instant, least: Duration) -> bool {
         let mark = self.0.get();
         mark.is_some_and(|mark| at - mark.since >= least)
     }
 }
 
-/// One connection's.
+/// The memory usage and I/O progress of one connection.
 #[derive(Debug, Default)]
 pub(crate) struct Holding {
     held: [Cell<u64>; POOLS],
-    /// Bytes of each half of the reply memory, while the socket does not take them.
+    /// Bytes held by unsent responses in each response memory pool (prompt and lagging readers).
     pub(crate) replies: Cell<[u64; 2]>,
-    /// What is left of those replies is to be copied: others wait for the memory around it.
+    /// Set when others wait for response memory: the unsent bytes are then copied, to free the larger buffers that they
+    /// reference.
     pub(crate) copies: Cell<bool>,
-    /// For the rest of a frame that has begun.
+    /// Progress of reading an incomplete frame.
     pub(crate) reading: Waits,
-    /// For room for replies.
+    /// Progress of writing responses to a full socket.
     pub(crate) writing: Waits,
 }
 
@@ -123,31 +122,30 @@ impl Holding {
         held.set(held.get() - bytes);
     }
 
-    /// Bytes held of that pool.
+    /// Returns the bytes held in `pool`.
     pub(crate) fn held(&self, pool: Pool) -> u64 {
         self.held[pool as usize].get()
     }
 
-    /// Bytes held of all that others may wait for.
+    /// Returns the total request and response memory held, in bytes.
     pub(crate) fn all(&self) -> u64 {
         let replies = self.replies.get().iter().sum::<u64>();
         self.held.iter().map(Cell::get).sum::<u64>() + replies
     }
 
-    /// How long its peer has had the broker wait, in the direction that has stood still longer; see
-    /// [`Waits::stands_still`].
+    /// Returns the longer stall of the two directions; see [`Waits::stands_still`].
     pub(crate) fn stands_still(&self, at: Instant) -> Duration {
         let still = [&self.reading, &self.writing].map(|waits| waits.stands_still(at));
         still.into_iter().flatten().max().unwrap_or_default()
     }
 
-    /// Whether its connection has to look to say whether the peer has stood still for so long.
+    /// Returns whether a stall could have lasted `least`, so that the socket must be polled to confirm it.
     pub(crate) fn may_stand_still(&self, at: Instant, least: Duration) -> bool {
         let mut waits = [&self.reading, &self.writing].into_iter();
         waits.any(|waits| waits.may_stand_still(at, least))
     }
 
-    /// The connection looks at its socket.
+    /// Records the start of a poll of the socket.
     pub(crate) fn look(&self) {
         if self.reading.0.get().is_some() || self.writing.0.get().is_some() {
             let line = stood_in_line();

@@ -1,11 +1,11 @@
-//! The order of requests and replies on one connection.
+//! The queue of started requests on one connection, which keeps responses in request order. Independent of sockets and
+//! APIs.
 //!
-//! Owns what has begun and is not yet answered. It must not know sockets or APIs. Only the oldest request
-//! without a reply is ever polled: a younger one cannot leave before it, and whatever that waits for happens
-//! without its being polled.
+//! Only the oldest request without a response is polled: later ones cannot be sent before it, and they make progress
+//! without being polled.
 //!
-//! Invariant: at most [`IN_FLIGHT_COUNT_MAX`] requests and [`IN_FLIGHT_BYTES_MAX`] bytes (or one larger
-//! request) are in flight.
+//! Invariant: at most [`IN_FLIGHT_COUNT_MAX`] requests and [`IN_FLIGHT_BYTES_MAX`] bytes (or one larger request) are in
+//! flight.
 
 use std::collections::VecDeque;
 use std::task::Poll;
@@ -16,7 +16,7 @@ use crate::limits::{IN_FLIGHT_BYTES_MAX, IN_FLIGHT_COUNT_MAX};
 /// Requests in flight on one connection.
 pub(super) struct InFlight<R> {
     exchanges: VecDeque<Box<Exchange<R>>>,
-    /// So many at the front have their replies, which are being written.
+    /// The number of requests at the front whose responses are being written.
     ready: usize,
     bytes: usize,
 }
@@ -32,8 +32,8 @@ impl<R> Default for InFlight<R> {
 }
 
 impl<R> InFlight<R> {
-    /// Whether a request may begin: one that overlaps others when there is room, any other when all before it
-    /// are answered.
+    /// Returns whether a request may start: a pipelined one within the in-flight limits, any other only when the queue
+    /// is empty.
     pub(super) fn admits(&self, exchange: &Exchange<R>) -> bool {
         self.is_empty()
             || exchange.overlaps()
@@ -41,31 +41,31 @@ impl<R> InFlight<R> {
                 && self.bytes + exchange.frame_bytes <= IN_FLIGHT_BYTES_MAX
     }
 
-    /// Whether everything that came has been answered.
+    /// Returns whether all responses have been sent.
     pub(super) fn is_empty(&self) -> bool {
         self.exchanges.is_empty()
     }
 
-    /// Takes in a request whose ordered stage is over.
+    /// Appends a request that has finished its ordered stage.
     pub(super) fn push(&mut self, exchange: Box<Exchange<R>>) {
-        assert!(self.admits(&exchange), "it was admitted");
+        assert!(self.admits(&exchange), "the request was admitted");
         self.bytes += exchange.frame_bytes;
         self.exchanges.push_back(exchange);
     }
 
-    /// Finds the replies that are ready, and gives the first; pending when the oldest is not.
+    /// Collects the ready responses at the front and returns the first. Pending if the oldest is not ready.
     pub(super) fn poll_ready(
         &mut self,
         mut poll: impl FnMut(&mut Exchange<R>) -> Poll<()>,
     ) -> Poll<&mut Reply> {
-        assert_eq!(self.ready, 0, "the replies found before have left");
+        assert_eq!(self.ready, 0, "the previous responses were sent");
         while let Some(oldest) = self.exchanges.get_mut(self.ready)
             && poll(oldest).is_ready()
         {
             let brings_answer = oldest.reply.answer.total_bytes > 0;
             assert!(
                 self.ready == 0 || !brings_answer,
-                "only a request that began alone, and so is the first, has an answer of its own"
+                "only an exclusive request, which is always first, has its own response buffer"
             );
             self.ready += 1;
         }
@@ -75,7 +75,7 @@ impl<R> InFlight<R> {
         }
     }
 
-    /// Takes out the oldest of these, once all of them have left.
+    /// Removes the oldest ready request. Call only after all ready responses are sent.
     pub(super) fn pop_answered(&mut self) -> Option<Box<Exchange<R>>> {
         self.ready = self.ready.checked_sub(1)?;
         let exchange = self.exchanges.pop_front()?;

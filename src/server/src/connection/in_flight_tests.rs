@@ -1,4 +1,4 @@
-//! What is admitted, and in which order replies leave.
+//! Tests of request admission and response order.
 
 use super::*;
 use crate::connection::Begins::{self, Alone, Overlapping};
@@ -8,7 +8,7 @@ fn exchange(number: usize, begins: Begins, bytes: usize) -> Box<Exchange<usize>>
     Box::new(Exchange::new(number, begins, bytes, Stages::default()))
 }
 
-/// The requests that leave when these are durable.
+/// Returns the requests whose responses are sent when those in `durable` are complete.
 fn answered(in_flight: &mut InFlight<usize>, durable: &[usize]) -> Vec<usize> {
     let polled = in_flight.poll_ready(|exchange| match durable.contains(&exchange.request) {
         true => Poll::Ready(()),
@@ -34,7 +34,7 @@ fn only_overlapping_requests_begin_while_others_are_in_flight() {
     let (mut in_flight, alone) = (InFlight::default(), exchange(2, Alone, 10));
     in_flight.push(exchange(1, Alone, 10));
     assert!(in_flight.admits(&exchange(2, Overlapping, 10)) && !in_flight.admits(&alone));
-    // A reply that is ready is not answered before it has left.
+    // A ready response stays in flight until it is sent.
     assert!(in_flight.poll_ready(|_| Poll::Ready(())).is_ready());
     assert!(!in_flight.admits(&alone));
     in_flight.pop_answered();

@@ -1,14 +1,14 @@
-//! One connection: frames in, replies out, in order.
+//! One client connection: reads requests and sends responses in order.
 //!
-//! Owns the socket and the order of its requests. It must not know what an API does: a
-//! [`Service`] decodes a frame, begins a request and says what becomes of it.
+//! Owns the socket and request ordering. API logic is behind [`Service`], which decodes frames, starts requests and
+//! produces responses.
 //!
-//! A connection is a state machine with three steps: *reading* takes one frame ahead, *beginning* is the
-//! ordered stage, *writing* sends replies. A request passes them as one [`Exchange`], which never moves.
+//! A connection is a state machine with three steps: *reading* reads one frame ahead, the *ordered stage* runs the part
+//! of each request that must execute in request order, and *writing* sends responses. A request passes through them as
+//! one boxed [`Exchange`], which never moves.
 //!
-//! Invariants: request n has finished its ordered stage before n+1 begins its own; a request
-//! that does not overlap begins only when everything before it is answered; replies leave in the
-//! order of requests.
+//! Invariants: request n finishes its ordered stage before request n+1 starts its own; a request that is not pipelined
+//! starts only after all earlier responses are sent; responses are sent in request order.
 
 mod control;
 mod exchange;
@@ -42,28 +42,28 @@ use crate::limits::{GONE_LOOK, ROUNDS_PER_POLL_MAX};
 use crate::request_memory::RequestMemory;
 use crate::security::LoginError;
 
-/// What a connection does with its requests.
+/// The request processing behind a connection.
 pub(crate) trait Service {
-    /// What it keeps of a request.
+    /// The service's per-request state.
     type Request;
 
-    /// Decodes a frame. The request keeps the frame's charge for as long as it keeps any of its bytes.
+    /// Decodes a frame. The request must keep the frame's memory reservation as long as it keeps any of its bytes.
     ///
     /// # Errors
-    /// The connection is closed and says why.
+    /// The reason for closing the connection.
     fn decode(&self, frame: Frame) -> Result<Box<Exchange<Self::Request>>, Ending>;
 
-    /// Begins a request's ordered stage; whether that is over.
+    /// Starts a request's ordered stage. Returns `true` if the stage completed immediately.
     fn begin(&self, exchange: &mut Exchange<Self::Request>) -> bool;
 
-    /// The rest of an ordered stage that [`Self::begin`] has not ended. The future gives the exchange back.
+    /// Completes an ordered stage that [`Self::begin`] left unfinished. The future returns the request.
     fn finish_ordering(
         &self,
         exchange: Box<Exchange<Self::Request>>,
     ) -> OrderedStage<'_, Self::Request>;
 
-    /// Ready when a request whose ordered stage is over has its reply. One that overlaps others adds its answer to
-    /// `answers` then; any other has it in its [`Reply`].
+    /// Polls for the response of a request that has finished its ordered stage. A pipelined request appends its
+    /// response to `answers`; any other stores it in its [`Reply`].
     fn poll_reply(
         &self,
         exchange: &mut Exchange<Self::Request>,
@@ -75,10 +75,10 @@ pub(crate) trait Service {
 /// A request in its ordered stage.
 pub(crate) type OrderedStage<'a, R> = LocalBoxFuture<'a, Box<Exchange<R>>>;
 
-/// Why a connection ended.
+/// The reason that a connection closed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Ending {
-    #[error("the peer closed it")]
+    #[error("closed by the client")]
     ByPeer,
     #[error("{0}")]
     Frame(#[from] FrameError),
@@ -88,15 +88,15 @@ pub(crate) enum Ending {
     Send(#[from] SendError),
     #[error("{0}")]
     Login(#[from] LoginError),
-    #[error("a request without an answer failed, or a login")]
+    #[error("a request failed: an acks=0 produce, authentication, or a malformed or oversized message")]
     FailedUnanswered,
-    #[error("the server stops")]
+    #[error("the server is shutting down")]
     Drained,
-    #[error("it was idle for too long, or the server stops")]
+    #[error("closed by the broker: idle timeout, stalled client or shutdown")]
     Closed,
 }
 
-/// What a connection needs of its shard.
+/// The shard resources that a connection uses.
 pub(crate) struct Resources {
     /// The shard's request memory.
     pub(crate) request_memory: RequestMemory,
@@ -106,7 +106,7 @@ pub(crate) struct Resources {
     pub(crate) request_bytes_max: usize,
 }
 
-/// Serves a connection to its end.
+/// Serves a connection until it closes.
 pub(crate) async fn serve<S: Service>(
     transport: Rc<Transport>,
     control: Rc<Control>,
@@ -140,28 +140,28 @@ struct Connection<'a, S: Service> {
     next: Option<Frame>,
     ordered: Ordered<'a, S::Request>,
     in_flight: InFlight<S::Request>,
-    /// Where answers are written that leave together. Empty between polls.
+    /// The buffer for pipelined responses that are sent together. Empty between polls.
     answers: BytesMut,
-    /// What the socket has not taken of the replies that are ready.
+    /// Response bytes that the socket has not accepted yet.
     unsent: Option<Box<Unsent>>,
-    /// Why no further frame is read.
+    /// The reason that reading has stopped.
     ending: Option<Ending>,
-    /// False once the step has been pending in this poll. The waker does not say which step it is for.
+    /// Cleared once the step returns pending in this poll. A wakeup does not say which step it is for.
     may_read: bool,
     may_write: bool,
 }
 
-/// What the ordered stage does.
+/// The state of the ordered stage.
 enum Ordered<'a, R> {
-    /// It takes the next frame.
+    /// Ready for the next frame.
     Idle,
-    /// It takes none for now: the client has used up a quota.
+    /// Throttled, because the client exceeded a quota.
     Muted(Sleep),
     /// A request waits for those in flight.
     Waits(Box<Exchange<R>>),
-    /// A request is in it. The timer says when to look whether the client of a parked request has gone.
+    /// A request is executing. The timer schedules the next disconnect check for a long poll.
     Runs(OrderedStage<'a, R>, Option<Sleep>),
-    /// No further request begins.
+    /// No more requests will start.
     Ended,
 }
 
@@ -179,7 +179,7 @@ impl<S: Service> Connection<'_, S> {
         self.control.holding.look();
         (self.may_read, self.may_write) = (true, true);
         self.read(cx);
-        // When the first round had ended: nearly always there is no other.
+        // Set after the first round, which is usually the only one.
         let mut began = None;
         for _ in 0..ROUNDS_PER_POLL_MAX {
             if self.may_begin() || matches!(self.ordered, Ordered::Muted(_) | Ordered::Runs(..)) {
@@ -231,7 +231,7 @@ impl<S: Service> Connection<'_, S> {
         self.frames.forget();
     }
 
-    /// Whether the other steps have brought what the ordered stage waits for.
+    /// Returns whether the ordered stage can make progress.
     fn may_begin(&self) -> bool {
         match &self.ordered {
             Ordered::Idle => self.next.is_some() || self.ending.is_some(),
@@ -241,7 +241,7 @@ impl<S: Service> Connection<'_, S> {
         }
     }
 
-    /// Takes one request as far through the ordered stage as it can go.
+    /// Advances one request through the ordered stage as far as possible.
     fn poll_begin(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if matches!(self.ordered, Ordered::Idle)
             && let Some(until) = self.control.muted_until.take()
@@ -266,7 +266,7 @@ impl<S: Service> Connection<'_, S> {
         if let Ordered::Runs(running, _) = &mut self.ordered {
             self.in_flight.push(ready!(running.poll_unpin(cx)));
             self.ordered = Ordered::Idle;
-            // A large frame may have waited for that.
+            // A large frame may have been waiting for the long poll to finish.
             self.may_read |= self.control.is_parked();
             self.control.set_parked(false);
         }
@@ -275,20 +275,20 @@ impl<S: Service> Connection<'_, S> {
 
     fn take_frame(&mut self) {
         let Some(frame) = self.next.take() else {
-            assert!(self.ending.is_some(), "no frame will come");
+            assert!(self.ending.is_some(), "the input has ended");
             self.ordered = Ordered::Ended;
             return;
         };
         let mut exchange = match self.service.decode(frame) {
             Ok(exchange) => exchange,
-            // What came before is still answered; nothing behind this can be understood.
+            // Earlier requests still get responses; later bytes cannot be parsed.
             Err(error) => {
                 count(Counter::ClosedBadRequest);
                 return self.end_input(error);
             }
         };
         let (overlaps, at_once) = (exchange.overlaps(), self.in_flight.admits(&exchange));
-        // A produce that begins at once needs no stamp: decoding and checks are one stage.
+        // A produce that starts immediately needs no timestamp here: decoding and validation are one stage.
         if !(overlaps && at_once) {
             exchange.stages.stamp_decoded();
         }
@@ -312,8 +312,8 @@ impl<S: Service> Connection<'_, S> {
         self.ordered = Ordered::Runs(service.finish_ordering(exchange), None);
     }
 
-    /// Whether nobody waits for the parked request any more: the client has gone, or the server stops. Behind a
-    /// frame read ahead the end of the input is not seen, so then the socket is asked, each [`GONE_LOOK`].
+    /// Returns whether the long poll should be cancelled, because the client disconnected or the server is shutting
+    /// down. A read-ahead frame hides the end of the stream, so in that case the socket is checked every [`GONE_LOOK`].
     fn is_abandoned(&mut self, cx: &mut Context<'_>) -> bool {
         while let (Ordered::Runs(_, look), Some(_)) = (&mut self.ordered, &self.next) {
             let timer = look.get_or_insert_with(|| sleep_until(now() + GONE_LOOK));
@@ -328,7 +328,7 @@ impl<S: Service> Connection<'_, S> {
         self.ending.is_some()
     }
 
-    /// Sends replies in order, all that are ready in one go. Ready when nothing is in flight.
+    /// Sends responses in order, batching all that are ready. Ready when nothing is in flight.
     fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Ending>> {
         while !self.in_flight.is_empty() {
             if self.unsent.is_none() {
@@ -348,7 +348,7 @@ impl<S: Service> Connection<'_, S> {
                 closes |= exchange.reply.then_close;
             }
             if closes {
-                // Nothing behind that request is answered, and no other reason to end counts.
+                // Drop all later requests. This close reason overrides any other.
                 (self.next, self.ending) = (None, None);
                 (self.ordered, self.in_flight) = (Ordered::Ended, InFlight::default());
                 self.end_input(Ending::FailedUnanswered);

@@ -1,5 +1,4 @@
-//! Replies to the socket: vectored, not copied as long as nobody needs the memory around them,
-//! and bounded in time.
+//! Writes responses to the socket with vectored I/O and a timeout. Bytes are copied only under memory pressure.
 
 use std::io;
 use std::rc::Rc;
@@ -13,23 +12,23 @@ use super::{Holding, Reply, Transport};
 use crate::admission::Admission;
 use crate::limits::{SEND_STEP_BYTES, SEND_STEP_MAX};
 
-/// Slices that one write takes at most.
+/// The maximum number of slices per write.
 const SLICES_MAX: usize = 256;
 
-/// Room for answers that a connection keeps for the next ones: five of one partition each fit.
+/// The response buffer capacity that a connection retains: enough for five single-partition produce responses.
 const ANSWERS_BYTES_KEPT: usize = 512;
 
-/// Why replies could not be sent.
+/// An error while sending responses.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SendError {
-    #[error("the peer took less than {SEND_STEP_BYTES} bytes in {SEND_STEP_MAX:?}")]
+    #[error("the client read less than {SEND_STEP_BYTES} bytes in {SEND_STEP_MAX:?}")]
     TooSlow,
     #[error("writing failed: {0}")]
     Io(#[from] io::Error),
 }
 
-/// Begins to send the replies that are ready, and gives what is left of them: the answer that the first one brings,
-/// then `answers`, which is empty afterwards. Mostly there is one of the two, and the socket takes it whole.
+/// Starts sending the ready responses: that of `first`, then `answers`, which is left empty. Returns the unsent
+/// remainder, if any. Usually only one of the two is present and the socket accepts all of it.
 pub(super) fn send(
     cx: &mut Context<'_>,
     transport: &Transport,
@@ -43,7 +42,7 @@ pub(super) fn send(
         (pieces, []) if pieces.len() <= SLICES_MAX => transport.poll_write(cx, pieces),
         _ => Poll::Pending,
     };
-    // An error is dropped here: `Unsent::poll` meets it again and reports it.
+    // An error is ignored here: `Unsent::poll` hits it again and reports it.
     let sent = match polled {
         Poll::Ready(Ok(count)) => count,
         Poll::Ready(Err(_)) | Poll::Pending => 0,
@@ -72,20 +71,20 @@ pub(super) fn send(
     Some(unsent)
 }
 
-/// What has not been given to the socket. While the peer does not take it, its connection's [`Holding`] says so.
+/// Response bytes not yet written to the socket. Stalls are recorded in the connection's [`Holding`].
 pub(super) struct Unsent {
     pieces: Vec<Bytes>,
-    /// Pieces that have gone.
+    /// The number of pieces fully written.
     sent: usize,
-    /// That of the first reply: the others are of produces, whose answers hold nothing.
+    /// The first response's resources. The others are produce responses, which hold none.
     admission: Admission,
     holding: Rc<Holding>,
-    /// Bytes that have gone in this step, and when [`SEND_STEP_BYTES`] have to.
+    /// Bytes written in this step, and the deadline for reaching [`SEND_STEP_BYTES`].
     step_bytes: usize,
     step_due: Option<Sleep>,
-    /// What is left lies in memory of its own size.
+    /// Whether the remaining bytes were copied into exact-size buffers.
     copied: bool,
-    /// What the peer had taken at the last look, once the socket was full.
+    /// The bytes that the peer had received at the last check. Set once the socket is full.
     taken: Option<usize>,
 }
 
@@ -98,7 +97,7 @@ impl Drop for Unsent {
 }
 
 impl Unsent {
-    /// Ready when all has left.
+    /// Writes the remaining bytes. Ready when all are written.
     pub(super) fn poll(
         &mut self,
         cx: &mut Context<'_>,
@@ -127,30 +126,30 @@ impl Unsent {
     fn advance(&mut self, mut count: usize) {
         while count > 0 {
             let piece = self.pieces.get_mut(self.sent);
-            let piece = piece.expect("no more was sent than there was");
+            let piece = piece.expect("the sent count does not exceed the buffered bytes");
             let taken = count.min(piece.len());
             piece.advance(taken);
             count -= taken;
             if piece.is_empty() {
-                // Its memory is free, or another piece's.
+                // Release the piece's reference to its buffer.
                 *piece = Bytes::new();
                 self.sent += 1;
             }
         }
     }
 
-    /// Notes what the peer has taken since the last look. The socket would tell of it only once a third of its
-    /// memory is free.
+    /// Records the bytes that the peer has received since the last check. The socket would become writable only once a
+    /// third of its buffer is free.
     fn look(&mut self, transport: &Transport) {
         let taken = transport.taken();
         if let Some(before) = self.taken.replace(taken) {
-            // `taken` falls when the ring hands the socket a send that was already counted.
+            // `taken` can decrease when io_uring passes the socket a send that was already counted.
             let more = taken.wrapping_sub(before).cast_signed().max(0);
             self.holding.writing.passed(more.cast_unsigned());
         }
     }
 
-    /// The socket is full: says what is held, and copies it when told to.
+    /// Handles a full socket: publishes the memory held, and copies the remaining bytes if the evictor requested it.
     fn stall(&mut self, transport: &Transport) {
         self.holding.writing.begin();
         self.look(transport);

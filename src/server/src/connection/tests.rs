@@ -1,4 +1,4 @@
-//! One connection over the simulated network, with a service that is told when to answer.
+//! Tests of one connection over the simulated network, with a scripted service.
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
@@ -19,14 +19,13 @@ use crate::stages::Stages;
 const ADDR: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 9092);
 const MEMORY: u64 = 16 << 20;
 
-/// What the test and the service share: the service writes what it does, the test says what is
-/// durable.
+/// State shared by a test and its service: the service logs its actions, and the test releases requests.
 #[derive(Default)]
 struct Script {
     log: RefCell<Vec<String>>,
     released: RefCell<Vec<u8>>,
     bell: Notify,
-    /// Bytes of each answer.
+    /// The size of each response, in bytes.
     answer_bytes: Cell<usize>,
     ended: RefCell<Option<String>>,
     memory: RefCell<Option<RequestMemory>>,
@@ -58,9 +57,9 @@ impl Script {
     }
 }
 
-/// Requests of two bytes or more: a kind and an id. `P` is a produce that waits to be released,
-/// `A` one without an answer, `E` one that fails without an answer, `F` a fetch that parks until
-/// released, `O` any other, `X` malformed.
+/// A service whose requests start with a kind and an ID byte. `P` is a produce that waits to be released, `A` a produce
+/// without a response, `E` one that fails without a response, `F` a fetch that waits until released, `O` any other
+/// request, and `X` is malformed.
 struct Scripted(Rc<Script>);
 
 struct Scripting {
@@ -133,7 +132,7 @@ impl Service for Scripted {
     }
 }
 
-/// A server with one connection, and its client's task.
+/// Starts a server with one connection, and returns the client's task.
 fn run<T: 'static, F: Future<Output = T> + 'static>(
     simulation: &mut Simulation,
     script: &Rc<Script>,
@@ -194,7 +193,7 @@ async fn send(stream: &Stream, requests: &[(u8, u8)]) {
         .unwrap();
 }
 
-/// Reads one-byte answers; fewer when the connection ends.
+/// Reads `count` one-byte responses, or fewer if the connection closes.
 async fn answers(stream: &Stream, count: usize) -> Vec<u8> {
     let mut ids = Vec::new();
     while ids.len() < count {
@@ -207,7 +206,7 @@ async fn answers(stream: &Stream, count: usize) -> Vec<u8> {
     ids
 }
 
-/// Long enough for what is under way to arrive.
+/// Sleeps long enough for in-flight data to arrive.
 async fn settle() {
     sleep(Duration::from_secs(1)).await;
 }
@@ -226,7 +225,7 @@ fn replies_leave_in_request_order() {
         let client = run(&mut simulation, &script, |stream, script, _| async move {
             send(&stream, &[(b'P', 1), (b'P', 2), (b'P', 3)]).await;
             settle().await;
-            // All have begun, none is answered; then they become durable in the wrong order.
+            // All requests have started and none has completed; they then become durable in reverse order.
             assert_eq!(script.log(), ["begin 1", "begin 2", "begin 3"]);
             for id in [3, 2, 1] {
                 script.release(id);
@@ -242,7 +241,7 @@ fn replies_leave_in_request_order() {
 fn written_answers_leave_behind_the_answer_of_a_request_that_began_alone() {
     let mut simulation = Simulation::new(1);
     let script = Rc::<Script>::default();
-    // The first answer fills the socket, so that those behind it are ready together.
+    // The first response fills the socket, so that the following ones are ready together.
     script.answer_bytes.set(1 << 20);
     let client = run(&mut simulation, &script, |stream, script, _| async move {
         (2..=4).for_each(|id| script.release(id));
@@ -280,7 +279,7 @@ fn a_fetch_begins_only_when_earlier_produces_are_answered() {
             script.release(2);
             assert_eq!(answers(&stream, 1).await, [2]);
             settle().await;
-            // The fetch is parked: what comes behind it has not begun.
+            // The fetch is waiting, so the request after it has not started.
             let log = script.log();
             assert!(at(&log, "durable 2") < at(&log, "begin 3"));
             assert!(!log.contains(&"begin 4".to_owned()));
@@ -386,7 +385,7 @@ fn so_it_is_with_more_requests_behind_it() {
     let mut simulation = Simulation::new(17);
     let script = Rc::<Script>::default();
     let client = run(&mut simulation, &script, |stream, script, _| async move {
-        // An answer that it does not read; then more than is read ahead.
+        // Send a request whose response is never read, then more requests than are read ahead.
         send(&stream, &[(b'O', 1), (b'F', 2), (b'O', 3), (b'O', 4)]).await;
         settle().await;
         drop(stream);
@@ -394,7 +393,7 @@ fn so_it_is_with_more_requests_behind_it() {
         script.ended.take()
     });
     let ended = simulation.run_until_done(&client);
-    assert!(ended.is_some(), "it is still fetched for");
+    assert!(ended.is_some(), "the fetch was not cancelled");
     assert_eq!(script.log(), ["begin 1", "begin 2"]);
 }
 
@@ -437,7 +436,7 @@ fn a_slow_reader_is_closed() {
     script.answer_bytes.set(64 << 20);
     let client = run(&mut simulation, &script, |stream, script, _| async move {
         send(&stream, &[(b'O', 1)]).await;
-        // It asked, and takes nothing.
+        // The client never reads the response.
         sleep(SEND_STEP_MAX * 2).await;
         drop(stream);
         script.ended.take()
@@ -445,7 +444,7 @@ fn a_slow_reader_is_closed() {
     let ended = simulation
         .run_until_done(&client)
         .expect("the connection has ended");
-    assert!(ended.starts_with("the peer took less than"), "{ended}");
+    assert!(ended.starts_with("the client read less than"), "{ended}");
 }
 
 #[test]
@@ -554,7 +553,7 @@ fn a_client_that_sends_without_end_leaves_the_shard_its_turns() {
         async move {
             let listener = Listener::bind(ADDR).unwrap();
             let stream = listener.accept().await.unwrap().into_stream().unwrap();
-            // All of them have arrived before the connection is first looked at.
+            // All requests arrive before the connection is first polled.
             settle().await;
             let resources = Resources {
                 request_memory: RequestMemory::new(MEMORY),

@@ -1,6 +1,6 @@
-//! What lies between a connection and its peer: a socket, and what encrypts.
+//! A connection's socket, with optional TLS.
 //!
-//! Owns how much the peer has taken of what was sent. The kernel is asked for it only when much may be left.
+//! Tracks how many sent bytes the peer has received. The kernel is queried only when many may be outstanding.
 
 use std::cell::Cell;
 use std::io;
@@ -12,18 +12,18 @@ use tailwater_shards::Stream;
 use crate::limits::LAG_BYTES;
 use crate::security::Tls;
 
-/// See the module.
+/// A plaintext or TLS byte stream to a client.
 pub(crate) struct Transport {
     stream: Stream,
     tls: Option<Tls>,
-    /// No more than this is on its way to the peer.
+    /// An upper bound on the bytes that the peer has not received.
     unsent_max: Cell<usize>,
-    /// Bytes that the socket has taken in all.
+    /// Total bytes written to the socket.
     given: Cell<usize>,
 }
 
 impl Transport {
-    /// One whose peer has shaken hands, or does not have to.
+    /// Wraps a plaintext stream, or one whose TLS handshake is complete.
     pub(crate) fn new(stream: Stream, tls: Option<Tls>) -> Self {
         Self {
             stream,
@@ -33,7 +33,7 @@ impl Transport {
         }
     }
 
-    /// Reads some bytes; zero means that the peer sends no more.
+    /// Reads some bytes; zero means end of stream.
     pub(crate) fn poll_read(
         &self,
         cx: &mut Context<'_>,
@@ -53,13 +53,13 @@ impl Transport {
         }
     }
 
-    /// Ready when the socket has all that was written, or has failed.
+    /// Waits until all written bytes have reached the socket, or the socket has failed.
     pub(crate) fn poll_flush(&self, cx: &mut Context<'_>) -> Poll<()> {
         self.stream.poll_flush(cx).map(drop)
     }
 
-    /// Sends some of `pieces`, at least a byte. While it waits the next call may bring other pieces, with the same
-    /// bytes in them.
+    /// Writes at least one byte of `pieces`. After a pending result, the next call must pass the same bytes, though it
+    /// may split them differently.
     pub(crate) fn poll_write(
         &self,
         cx: &mut Context<'_>,
@@ -76,7 +76,7 @@ impl Transport {
         polled
     }
 
-    /// Whether the peer has yet to take more than [`LAG_BYTES`] of what was sent to it.
+    /// Returns whether more than [`LAG_BYTES`] sent bytes have not been received by the peer.
     pub(crate) fn lags(&self) -> bool {
         if self.unsent_max.get() <= LAG_BYTES {
             return false;
@@ -84,12 +84,12 @@ impl Transport {
         self.unsent() > LAG_BYTES
     }
 
-    /// Bytes that the socket has taken in all.
+    /// Returns the total bytes written to the socket.
     pub(crate) fn given(&self) -> usize {
         self.given.get()
     }
 
-    /// Bytes that the peer has taken in all. A system call.
+    /// Returns the total bytes that the peer has received. Makes a system call.
     pub(crate) fn taken(&self) -> usize {
         self.given.get().wrapping_sub(self.unsent())
     }
@@ -101,8 +101,8 @@ impl Transport {
         unsent
     }
 
-    /// Whether the peer has ended its side, or the connection broke, though what it sent before may still be
-    /// unread. A system call.
+    /// Returns whether the peer has closed its side or the connection has failed, even if unread data remains. Makes a
+    /// system call.
     pub(crate) fn peer_has_ended(&self) -> bool {
         self.stream.peer_has_ended().unwrap_or(true)
     }
@@ -132,7 +132,7 @@ mod tests {
             let fill =
                 async { while poll_fn(|cx| transport.poll_write(cx, &piece)).await.is_ok() {} };
             let filled = timeout(Duration::from_millis(100), fill).await;
-            assert!(filled.is_err() && transport.lags(), "nobody reads");
+            assert!(filled.is_err() && transport.lags(), "the peer is not reading");
             let before = transport.taken();
             let mut read = 0;
             while read < 1000 {

@@ -1,4 +1,4 @@
-//! DescribeAcls, CreateAcls, DeleteAcls: who may do what (KIP-140, KIP-290).
+//! DescribeAcls, CreateAcls and DeleteAcls (KIP-140, KIP-290).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ use super::groups::owned_option;
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
-/// An error code and its sentence.
+/// An error code and its message.
 type Refusal = (i16, &'static str);
 
 const DENIED: Refusal = (
@@ -38,7 +38,7 @@ const DENIED: Refusal = (
 const DISABLED: Refusal = (SECURITY_DISABLED, "No Authorizer is configured.");
 const UNKNOWN: Refusal = (INVALID_REQUEST, "Unknown patternFilter or entryFilter.");
 
-/// Why nobody is told, or nothing is changed.
+/// Returns the error if no authorizer is configured, or the client lacks permission for `operation` on the cluster.
 fn refusal(shard: &Shard, context: &RequestContext, operation: Operation) -> Option<Refusal> {
     let authorizer = context.authorizer(shard);
     match authorizer.has_rules() {
@@ -105,7 +105,7 @@ pub(crate) async fn describe(
     Response::DescribeAcls(response.with_resources(resources.collect_yielding().await))
 }
 
-/// None for values that Kafka does not know either.
+/// Parses an ACL filter. Returns `None` for values that Kafka does not define.
 fn read_filter(filter: &DeleteAclsFilter) -> Option<AclFilter> {
     Some(AclFilter {
         resource: Is::from_code(filter.resource_type_filter)?,
@@ -155,7 +155,7 @@ pub(crate) async fn create(
     response(results.collect_yielding().await)
 }
 
-/// Kafka's checks, in its order and words.
+/// Validates an ACL with Kafka's checks, in the same order and with the same messages.
 fn read_acl(wanted: &AclCreation) -> Result<Acl, String> {
     let word = |code: i8| if code == 1 { "ANY" } else { "UNKNOWN" };
     let resource = ResourceType::from_code(wanted.resource_type);

@@ -1,4 +1,4 @@
-//! AddOffsetsToTxn: the partition that a group's offsets are kept in becomes part of a transaction.
+//! AddOffsetsToTxn: adds a group's `__consumer_offsets` partition to a transaction.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use super::transactions::code;
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
-/// From this version on clients know that they are fenced.
+/// The first version that supports PRODUCER_FENCED.
 const FENCED_FROM: i16 = 2;
 
 pub(crate) async fn handle(
@@ -37,7 +37,7 @@ pub(crate) async fn handle(
 
 async fn added(shard: &Shard, version: i16, request: &AddOffsetsToTxnRequest) -> i16 {
     if let Err(error) = shard.broker.ensure_group_coordinators().await {
-        tracing::warn!(%error, "the topic of the groups cannot be made");
+        tracing::warn!(%error, "failed to create the consumer offsets topic");
         return COORDINATOR_NOT_AVAILABLE;
     }
     let Some(partitions) = shard.broker.partition_of_group(&request.group_id) else {
@@ -47,7 +47,7 @@ async fn added(shard: &Shard, version: i16, request: &AddOffsetsToTxnRequest) ->
         id: Arc::from(&**request.transactional_id),
         producer_id: request.producer_id.0,
         epoch: request.producer_epoch,
-        // Clients of later ones leave it to TxnOffsetCommit.
+        // Clients with later transaction versions rely on TxnOffsetCommit to add the partition.
         version: 0,
         partitions,
     };

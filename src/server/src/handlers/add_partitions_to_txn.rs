@@ -1,4 +1,4 @@
-//! AddPartitionsToTxn: of one transaction, by its client; from version 4 on of several, by other brokers.
+//! AddPartitionsToTxn: one transaction from a client, or, from version 4, several from another broker.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,9 +24,9 @@ use crate::router::RequestContext;
 use crate::security::Authorizer;
 use crate::shard::Shard;
 
-/// From this version on a request has any number of transactions.
+/// The first version with multiple transactions per request.
 const BATCHED_FROM: i16 = 4;
-/// From this version on clients know that they are fenced.
+/// The first version that supports PRODUCER_FENCED.
 const FENCED_FROM: i16 = 2;
 
 pub(crate) async fn handle(
@@ -66,7 +66,7 @@ pub(crate) async fn handle(
     })
 }
 
-/// Adds the partitions of one transaction, or tells which do not belong to it: all or none.
+/// Adds all or none of the partitions to one transaction. With `verify_only`, reports those that are not part of it.
 async fn one(
     shard: &Shard,
     authorizer: &Authorizer<'_>,
@@ -82,7 +82,7 @@ async fn one(
     };
     let mut all = partitions.iter();
     let are_there = all.all(|(name, own)| own.iter().all(|own| is_there(name, *own)));
-    // Other brokers have asked for their clients already.
+    // Other brokers have already authorized their clients.
     let denied =
         |name: &str| version < BATCHED_FROM && !authorizer.may_topic(Operation::Write, name);
     let denied: BTreeSet<Arc<str>> = partitions
@@ -101,7 +101,7 @@ async fn one(
             }
         });
     }
-    // The request may wait for long, and is not to keep an old image meanwhile.
+    // The request may wait for a long time, and must not keep an old metadata image alive.
     drop(image);
     let add = AddPartitions {
         id: Arc::from(&**transaction.transactional_id),

@@ -1,5 +1,5 @@
-//! AlterConfigs, which replaces all overrides of a resource, and IncrementalAlterConfigs, which changes them one
-//! by one.
+//! AlterConfigs, which replaces all overrides of a resource, and IncrementalAlterConfigs, which changes individual
+//! ones.
 
 use tailwater_broker::code_of;
 use tailwater_broker::config::{Alteration, ConfigChange, ConfigOutcome};
@@ -69,7 +69,7 @@ pub(crate) async fn change(
     Response::IncrementalAlterConfigs(response.with_responses(responses.collect_yielding().await))
 }
 
-/// Makes the changes that the client may make, unless they name a keystore that is no good.
+/// Applies the authorized changes, rejecting any that names an invalid keystore.
 async fn alter(
     shard: &Shard,
     context: &RequestContext,

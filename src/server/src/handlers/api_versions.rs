@@ -1,4 +1,4 @@
-//! ApiVersions: what this broker speaks.
+//! ApiVersions: the supported API versions and features.
 
 use tailwater_broker::error_code::INVALID_REQUEST;
 use tailwater_wire::messages::api_versions_response::{FinalizedFeatureKey, SupportedFeatureKey};
@@ -8,12 +8,12 @@ use tailwater_wire::{Encoded, RequestHeader, Response, StrBytes, api_versions};
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
-/// From this version on an answer has features.
+/// The first version whose response includes features.
 const FEATURES_FROM: i16 = 3;
-/// And from this one on such as may be 0.
+/// The first version that allows supported features with a minimum level of 0.
 const FEATURES_OF_ZERO_FROM: i16 = 4;
 
-/// From this version on a client says what it is.
+/// The first version with the client's software name and version.
 const CLIENT_SOFTWARE_FROM: i16 = 3;
 
 pub(crate) fn handle(_: &Shard, context: &RequestContext, request: ApiVersionsRequest) -> Response {
@@ -30,11 +30,11 @@ pub(crate) fn handle(_: &Shard, context: &RequestContext, request: ApiVersionsRe
     })
 }
 
-/// The features that clients look for, with the highest level of each, which is the one in force: the new protocol
-/// of groups (KIP-848), and transactions whose produces add their partitions (KIP-890).
+/// The features that clients check, each at its maximum level, which is also the finalized one: the consumer group
+/// protocol (KIP-848), and transactions in which produce requests add their own partitions (KIP-890).
 const FEATURES: [(&str, i16); 2] = [("group.version", 1), ("transaction.version", 2)];
 
-/// What is served, and from the versions on that have them, the features.
+/// Builds the response: the supported APIs and, if `version` allows, the features.
 fn features(version: i16) -> ApiVersionsResponse {
     let response = api_versions::response();
     if version < FEATURES_FROM {
@@ -60,7 +60,7 @@ fn features(version: i16) -> ApiVersionsResponse {
     response.with_supported_features(supported.to_vec())
 }
 
-/// The answer to a version of ApiVersions that is not served.
+/// Returns the response to an unsupported version of ApiVersions.
 pub(crate) fn unsupported(header: &RequestHeader) -> Option<Encoded> {
     Some(api_versions::unsupported_response(header))
 }

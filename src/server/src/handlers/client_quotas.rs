@@ -26,7 +26,7 @@ use super::common::text;
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
-/// Kafka's names of an entity's parts.
+/// Kafka's quota entity types.
 const PARTS: [&str; 3] = ["user", "client-id", "ip"];
 
 fn parts(entity: &Entity) -> impl Iterator<Item = (&'static str, &EntityName)> {
@@ -37,7 +37,7 @@ fn parts(entity: &Entity) -> impl Iterator<Item = (&'static str, &EntityName)> {
         .filter_map(|(name, part)| Some((name, part.as_ref()?)))
 }
 
-/// None is the default's name.
+/// Converts an entity name for a response. `None` denotes the default entity.
 fn told(name: &EntityName) -> Option<StrBytes> {
     match name {
         EntityName::Default => None,
@@ -90,7 +90,7 @@ pub(crate) async fn describe(
     Response::DescribeClientQuotas(response.with_entries(Some(entries.collect_yielding().await)))
 }
 
-/// Kafka's numbers of what a component is to match.
+/// Kafka's match types for filter components.
 const EXACT: i8 = 0;
 const DEFAULT: i8 = 1;
 const ANY: i8 = 2;
@@ -221,7 +221,7 @@ pub(crate) async fn alter(
     Response::AlterClientQuotas(response.with_entries(entries.collect_yielding().await))
 }
 
-/// Kafka's checks, in its order and words.
+/// Validates an entity with Kafka's checks, in the same order and with the same messages.
 fn read_entity(parts: &[AlteredPart]) -> Result<Entity, String> {
     if parts.is_empty() {
         return Err("Invalid empty client quota entity".to_owned());

@@ -1,4 +1,4 @@
-//! What several handlers say in the same way.
+//! Helpers shared by several handlers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,30 +19,30 @@ use crate::identity::{Identity, Node};
 use crate::security::Authorizer;
 use crate::shard::Shard;
 
-/// What is said of topics that a quota keeps from being made or taken away (KIP-599).
+/// The error message for topic mutations that exceed the quota (KIP-599).
 pub(super) const QUOTA_EXCEEDED: &str = "The throttling quota has been exceeded.";
 
-/// A request's timeout; a negative one is over at once.
+/// Converts a request's timeout. A negative one becomes zero.
 pub(super) fn milliseconds(ms: i32) -> Duration {
     Duration::from_millis(u64::try_from(ms).unwrap_or(0))
 }
 
-/// A text of ours for an answer.
+/// Converts a string for a response.
 pub(super) fn text(text: impl Into<String>) -> StrBytes {
     StrBytes::from(text.into())
 }
 
-/// A topic's name for an answer.
+/// Converts a topic name for a response.
 pub(super) fn topic_name(name: &str) -> TopicName {
     TopicName::from(text(name))
 }
 
-/// The error message of an answer, `None` where there is no error.
+/// Returns the error message of `result`, or `None` on success.
 pub(super) fn message<T>(result: &Result<T, BrokerError>) -> Option<StrBytes> {
     result.as_ref().err().map(|error| text(error.to_string()))
 }
 
-/// A topic as a fetch session keeps it.
+/// Converts a topic reference to the owned key that fetch sessions store.
 pub(super) fn topic_key(topic: &TopicRef) -> TopicKey {
     match topic {
         TopicRef::Name(name) => TopicKey::Name(Arc::from(&**name)),
@@ -50,7 +50,7 @@ pub(super) fn topic_key(topic: &TopicRef) -> TopicKey {
     }
 }
 
-/// Kafka's isolation levels. Anything but 1 reads all that is visible.
+/// Parses Kafka's isolation level. Any value other than 1 means read-uncommitted.
 pub(super) fn isolation(level: i8) -> Isolation {
     if level == 1 {
         Isolation::ReadCommitted
@@ -59,19 +59,19 @@ pub(super) fn isolation(level: i8) -> Isolation {
     }
 }
 
-/// A broker, as a list of brokers names it.
+/// Returns the broker's ID in its protocol type.
 pub(super) fn broker_id(node: &Node) -> BrokerId {
     BrokerId::from(node.id)
 }
 
-/// The broker that leads a partition, and is all of its replicas.
+/// Returns the partition's leader, which is also its only replica.
 pub(super) fn leader<'a>(shard: &'a Shard, topic: &Topic, partition: i32) -> &'a Node {
     shard
         .identity
         .of_shard(shard.broker.owner(topic, partition))
 }
 
-/// Who leads, told to clients that asked the wrong one or with a wrong epoch (KIP-951).
+/// Returns the leader hint for clients that used the wrong broker or leader epoch (KIP-951).
 pub(super) fn current_leader(shard: &Shard, topic: &Topic, partition: i32) -> CurrentLeader {
     CurrentLeader {
         leader_id: leader(shard, topic, partition).id,
@@ -79,7 +79,7 @@ pub(super) fn current_leader(shard: &Shard, topic: &Topic, partition: i32) -> Cu
     }
 }
 
-/// Where the leaders are that an answer names, each once.
+/// Returns the endpoints of the leaders named in a response, without duplicates.
 pub(super) fn endpoints<'a>(
     identity: &Identity,
     named: impl Iterator<Item = &'a CurrentLeader>,
@@ -118,7 +118,7 @@ pub(super) async fn duplicates<T: Ord + Clone>(items: impl Iterator<Item = T>) -
     repeated.into_iter().collect_yielding().await
 }
 
-/// Why the configurations of a resource are none of the client's business.
+/// Returns the authorization error if the client may not perform `operation` on the resource's configs.
 pub(super) fn config_refusal(
     authorizer: &Authorizer<'_>,
     operation: Operation,
@@ -131,12 +131,12 @@ pub(super) fn config_refusal(
         ResourceKind::Broker if !authorizer.may_cluster(operation) => {
             Some(BrokerError::ClusterDenied)
         }
-        // Other kinds are refused for what they are.
+        // Other resource types are rejected later as unsupported.
         _ => None,
     }
 }
 
-/// A resource as requests about configurations name it.
+/// Parses the resource of a config request.
 pub(super) fn config_resource(kind: i8, name: &str) -> ConfigResource {
     ConfigResource {
         kind: ResourceKind::from(kind),

@@ -1,4 +1,4 @@
-//! ConsumerGroupDescribe: groups of the new protocol with their members.
+//! ConsumerGroupDescribe: KIP-848 consumer groups and their members.
 
 use tailwater_group::{
     ConsumerDescription, ConsumerMember, GroupError, Reply, Request, TopicAssignment,
@@ -19,7 +19,7 @@ use crate::router::RequestContext;
 use crate::security::{Authorizer, OPERATIONS_NOT_ASKED};
 use crate::shard::Shard;
 
-/// What a member speaks: the classic protocol, or the new one.
+/// Member types: the classic protocol, or the KIP-848 consumer protocol.
 const CLASSIC: i8 = 0;
 const CONSUMER: i8 = 1;
 
@@ -70,7 +70,7 @@ fn entries(group: &DescribedGroup) -> usize {
     group.members.iter().map(|member| 1 + topics(member)).sum()
 }
 
-/// Whether the client may know of each topic that the group's members have.
+/// Returns whether the client may describe every topic assigned to the group's members.
 fn may_see(authorizer: &Authorizer<'_>, group: &ConsumerDescription) -> bool {
     let members = group.members.iter();
     let mut topics = members.flat_map(|member| member.assignment.iter().chain(&member.target));
@@ -106,7 +106,7 @@ fn member(member: ConsumerMember) -> Member {
         .with_client_id(shown(&member.client_id))
         .with_client_host(shown(&member.client_host))
         .with_subscribed_topic_names(names.map(|name| shown(name).into()).collect())
-        // Kafka shows no expression as an empty one.
+        // Kafka reports an absent regular expression as an empty string.
         .with_subscribed_topic_regex(Some(regex.map_or_else(|| text(""), shown)))
         .with_assignment(assignment(member.assignment))
         .with_target_assignment(assignment(member.target))

@@ -1,4 +1,4 @@
-//! ConsumerGroupHeartbeat: a member of the new protocol joins, stays or leaves (KIP-848).
+//! ConsumerGroupHeartbeat: a member joins, stays in or leaves a consumer group (KIP-848).
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use super::groups::{foreign, identity, owned, owned_option, shown};
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
-/// From this version on a member brings its id; before, the coordinator may choose it.
+/// The first version in which the client must supply its member ID. Before it, the coordinator may generate one.
 const MEMBER_ID_FROM: i16 = 1;
 
 pub(crate) async fn handle(

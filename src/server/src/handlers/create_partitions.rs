@@ -54,7 +54,7 @@ pub(crate) async fn handle(
             .with_name(topic_name(&name))
             .with_error_code(code_of(&result))
             .with_error_message(match result {
-                // Kafka says nothing more of an unknown topic.
+                // Kafka sends no error message for an unknown topic.
                 Err(BrokerError::UnknownTopicOrPartition | BrokerError::TopicDenied) => None,
                 _ => message(&result),
             })

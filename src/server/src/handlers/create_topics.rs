@@ -19,7 +19,7 @@ use super::common::{QUOTA_EXCEEDED, message, milliseconds, text, topic_name};
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
-/// From this version on the answer describes the topic.
+/// The first version whose response includes the topic's partition count and configs.
 const DESCRIBED_FROM: i16 = 5;
 
 pub(crate) async fn handle(

@@ -1,4 +1,4 @@
-//! Delegation tokens (KIP-48, KIP-373): made, renewed, ended and listed.
+//! Creating, renewing, expiring and describing delegation tokens (KIP-48, KIP-373).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,12 +26,12 @@ use crate::router::RequestContext;
 use crate::security::Change;
 use crate::shard::Shard;
 
-/// From this version on an answer says who asked for a token (KIP-373).
+/// The first version whose responses include the token's requester (KIP-373).
 const REQUESTER_FROM: i16 = 3;
-/// What stands for a time in an answer without one.
+/// The value of an absent timestamp in a response.
 const NO_TIME: i64 = -1;
 
-/// Whether whoever asks may have to do with tokens: not with a token, and not as nobody.
+/// Returns whether the client may use the token APIs: it must be authenticated, and not with a delegation token.
 fn may_ask(shard: &Shard, context: &RequestContext) -> bool {
     let principal = context.session.access.principal();
     let protocol = shard.entrance.protocol;
@@ -52,7 +52,7 @@ fn has_role_by_group(shard: &Shard, context: &RequestContext) -> bool {
     })
 }
 
-/// `User:NAME` as two fields.
+/// Splits `User:NAME` into principal type and name.
 fn fields(principal: &str) -> (StrBytes, StrBytes) {
     let (kind, name) = principal.split_once(':').unwrap_or(("User", principal));
     (text(kind), text(name))
@@ -132,7 +132,7 @@ fn new_token_id(mut random: impl FnMut() -> [u8; 16]) -> Arc<str> {
     }
 }
 
-/// Issued now, for as long as was asked and is allowed.
+/// Creates a token issued now, with the requested lifetime capped at the configured maximum.
 fn new_token(
     shard: &Shard,
     request: &CreateDelegationTokenRequest,
@@ -160,7 +160,7 @@ fn new_token(
     }
 }
 
-/// Moves the end of the token that has this HMAC: a code, and when it ends.
+/// Sets the expiry of the token with this HMAC. Returns the error code and the new expiry time in ms.
 async fn change(
     shard: &Shard,
     context: &RequestContext,
@@ -173,7 +173,7 @@ async fn change(
     let Some(secret) = shard.guard.token_secret.clone() else {
         return (DELEGATION_TOKEN_AUTH_DISABLED, NO_TIME);
     };
-    // An HMAC does not tell whose it is: all are tried, aside.
+    // An HMAC does not identify its token, so try them all on a worker thread.
     let (tokens, hmac) = (
         shard.broker.image().security().tokens.clone(),
         hmac.to_vec(),
@@ -276,7 +276,7 @@ pub(crate) async fn describe(
     Response::DescribeDelegationToken(response.with_tokens(tokens))
 }
 
-/// Who asked for a token, in the versions that tell that.
+/// Returns the requester's principal type and name, or empty strings in versions without these fields.
 fn told_requester(context: &RequestContext, requester: &str) -> (StrBytes, StrBytes) {
     match context.header.version >= REQUESTER_FROM {
         true => fields(requester),

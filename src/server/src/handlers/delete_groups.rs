@@ -1,4 +1,4 @@
-//! DeleteGroups: empty groups go, with their offsets.
+//! DeleteGroups: deletes empty groups and their offsets.
 
 use std::collections::BTreeSet;
 

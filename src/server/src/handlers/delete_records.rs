@@ -1,4 +1,4 @@
-//! DeleteRecords: moves log starts up.
+//! DeleteRecords: advances log start offsets.
 
 use tailwater_broker::code_of;
 use tailwater_broker::offsets::DeleteRecords;
@@ -39,7 +39,7 @@ pub(crate) async fn handle(
     let mut outcomes = outcomes.into_iter();
     let topics = request.topics.into_iter().map(|topic| {
         let partitions = topic.partitions.into_iter().map(|partition| {
-            let outcome = outcomes.next().expect("the broker answers each part");
+            let outcome = outcomes.next().expect("the broker returns a result for each partition");
             DeleteRecordsPartitionResult::default()
                 .with_partition_index(partition.partition_index)
                 .with_error_code(code_of(&outcome))

@@ -15,7 +15,7 @@ use super::common::{QUOTA_EXCEEDED, message, milliseconds, text, topic_name};
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
-/// From this version on a topic may be named by its id.
+/// The first version that can identify topics by ID.
 const TOPIC_IDS_FROM: i16 = 6;
 
 pub(crate) async fn handle(
@@ -39,7 +39,7 @@ pub(crate) async fn handle(
                 TopicKey::Name(name) => Some(name),
                 TopicKey::Id(id) => image.topic_by_id(*id).map(|topic| &topic.name),
             };
-            // An id that no topic has is no secret.
+            // An unknown topic ID needs no authorization.
             name.is_none_or(|name| authorizer.may_topic_of_cluster(Operation::Delete, name))
         })
         .await;
@@ -72,7 +72,7 @@ pub(crate) async fn handle(
     Response::DeleteTopics(DeleteTopicsResponse::default().with_responses(responses))
 }
 
-/// The topics to delete, and the refusals of those that are not properly named.
+/// Splits the request into the topics to delete, and errors for entries with both or neither of name and ID.
 fn sort_out(states: Vec<DeleteTopicState>) -> (Vec<TopicKey>, Vec<DeletableTopicResult>) {
     let mut keys = Vec::new();
     let mut refused = Vec::new();

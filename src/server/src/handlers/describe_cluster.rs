@@ -1,4 +1,4 @@
-//! DescribeCluster: the brokers that there are, of which the first is the controller.
+//! DescribeCluster: lists the brokers. The first is reported as the controller.
 
 use tailwater_wire::Response;
 use tailwater_wire::messages::describe_cluster_response::DescribeClusterBroker;
@@ -13,7 +13,7 @@ use crate::shard::Shard;
 const BROKERS: i8 = 1;
 const CONTROLLERS: i8 = 2;
 
-/// Kafka's MISMATCHED_ENDPOINT_TYPE and UNSUPPORTED_ENDPOINT_TYPE: no other API has them.
+/// Kafka error codes that only this API uses.
 const MISMATCHED_ENDPOINT_TYPE: i16 = 114;
 const UNSUPPORTED_ENDPOINT_TYPE: i16 = 115;
 
@@ -23,7 +23,7 @@ pub(crate) fn handle(
     request: DescribeClusterRequest,
 ) -> Response {
     let identity = &shard.identity;
-    // Version 0 has no endpoint type: it asks for brokers.
+    // Version 0 has no endpoint type and always means brokers.
     let wanted = if context.header.version == 0 {
         BROKERS
     } else {

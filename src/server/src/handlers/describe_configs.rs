@@ -18,7 +18,7 @@ use super::common::{config_refusal, config_resource, text};
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
-/// From this version on a value may be longer than 32 KiB.
+/// The first version that allows values longer than 32 KiB.
 const LONG_VALUES_FROM: i16 = 4;
 
 /// The work of selecting the requested keys of one resource, in units of a [`YieldBudget`].
@@ -70,7 +70,7 @@ fn asks_for_status(query: &ConfigQuery) -> bool {
             .is_some_and(|names| names.iter().eq([STATUS_CONFIG]))
 }
 
-/// How far the shadows are. It travels as a configuration, so that it needs no port and no right of its own.
+/// Returns the status of shadow topics as a config entry, so that it needs no separate port or permission.
 fn shadow_status(shard: &Shard) -> ConfigEntry {
     let status = Status::of(&shard.broker.image(), shard.shadow.as_deref());
     ConfigEntry {
@@ -112,7 +112,7 @@ fn weight(result: &DescribeConfigsResult) -> usize {
 }
 
 fn translate(resource: DescribeConfigsResource) -> ConfigQuery {
-    // An empty list asks for all, as none does.
+    // An empty list selects all keys, like a null one.
     let keys = resource.configuration_keys.filter(|keys| !keys.is_empty());
     ConfigQuery {
         resource: config_resource(resource.resource_type, &resource.resource_name),
@@ -131,7 +131,7 @@ fn answer(
         Ok(entries) => result
             .with_error_code(error_code::NONE)
             .with_configs(entries.into_iter().map(entry).collect()),
-        // Kafka says nothing more of an unknown topic.
+        // Kafka sends no error message for an unknown topic.
         Err(error @ BrokerError::UnknownTopicOrPartition) => result.with_error_code(error.code()),
         Err(error) => result
             .with_error_code(error.code())

@@ -13,10 +13,10 @@ use crate::router::RequestContext;
 use crate::security::OPERATIONS_NOT_ASKED;
 use crate::shard::Shard;
 
-/// From this version on a group that is not there is an error; before, it is one that is dead.
+/// The first version that reports an unknown group as an error. Earlier ones report it as `Dead`.
 const NOT_FOUND_FROM: i16 = 6;
 
-/// Kafka's state of a group that is not there.
+/// Kafka's state name for a group that does not exist.
 const DEAD: &str = "Dead";
 
 pub(crate) async fn handle(

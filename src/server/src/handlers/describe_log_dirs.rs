@@ -1,4 +1,4 @@
-//! DescribeLogDirs: the one log directory, with real sizes.
+//! DescribeLogDirs: the single log directory, with actual partition sizes.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! DescribeProducers: which producers partitions remember, and where their open transactions begin.
+//! DescribeProducers: the active producers of partitions, and the start offsets of their open transactions.
 
 use tailwater_broker::metadata::check_topic_name;
 use tailwater_broker::transaction::ActiveProducer;

@@ -1,4 +1,4 @@
-//! DescribeTopicPartitions: topics in the order of their names, page by page (KIP-966).
+//! DescribeTopicPartitions: topics in name order, with pagination (KIP-966).
 
 use std::collections::BTreeSet;
 
@@ -25,8 +25,8 @@ pub(crate) async fn handle(
 ) -> Response {
     let image = shard.broker.image();
     let partitions_max = image.settings().described_partitions_max;
-    // Each topic has a partition, so no page of all topics has more of them, and the next page
-    // begins with one more.
+    // Every topic has at least one partition, so a page holds at most this many topics. One more is needed for the next
+    // cursor.
     let topics_max = usize::try_from(partitions_max).unwrap_or(usize::MAX);
     let (from, from_partition) = match &request.cursor {
         Some(cursor) => (cursor.topic_name.0.clone(), cursor.partition_index),
@@ -52,7 +52,7 @@ pub(crate) async fn handle(
         named.filter(|name| *name >= from).collect_yielding().await
     };
     let all = request.topics.is_empty();
-    // A page of named topics goes on at one of them.
+    // If the request names topics, the cursor must point to one of them.
     let astray = request.cursor.is_some() && !all && !names.contains(&from);
     if astray || from_partition < 0 {
         return Response::DescribeTopicPartitions(refused(&request));
@@ -77,7 +77,7 @@ pub(crate) async fn handle(
     Response::DescribeTopicPartitions(response)
 }
 
-/// Kafka answers a request that it refuses topic by topic.
+/// Rejects a request as Kafka does, with an error for each topic.
 fn refused(request: &DescribeTopicPartitionsRequest) -> DescribeTopicPartitionsResponse {
     let topics = request.topics.iter().map(|topic| {
         DescribeTopicPartitionsResponseTopic::default()
@@ -87,12 +87,12 @@ fn refused(request: &DescribeTopicPartitionsRequest) -> DescribeTopicPartitionsR
     DescribeTopicPartitionsResponse::default().with_topics(topics.collect())
 }
 
-/// An answer being filled.
+/// A response page under construction.
 struct Page<'a> {
     shard: &'a Shard,
     authorizer: &'a Authorizer<'a>,
     image: &'a MetadataImage,
-    /// Partitions that still fit.
+    /// The number of partitions that still fit.
     room: i32,
     response: DescribeTopicPartitionsResponse,
 }
@@ -126,7 +126,7 @@ impl Page<'_> {
         self.response
     }
 
-    /// Ends the page: the next one begins here.
+    /// Finishes the page, with a cursor pointing to the given partition.
     fn cut(self, name: &str, partition: i32) -> DescribeTopicPartitionsResponse {
         let cursor = Cursor::default()
             .with_topic_name(topic_name(name))

@@ -1,4 +1,4 @@
-//! DescribeTransactions: where transactional ids are with their transactions.
+//! DescribeTransactions: the transaction state of transactional IDs.
 
 use std::sync::Arc;
 

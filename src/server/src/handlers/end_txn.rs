@@ -1,4 +1,4 @@
-//! EndTxn: a transaction commits or aborts; from version 5 on its producer gets the next epoch.
+//! EndTxn: commits or aborts a transaction. From version 5 it also bumps the producer epoch.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use super::transactions::{code, transaction_version};
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
-/// From this version on clients know that they are fenced.
+/// The first version that supports PRODUCER_FENCED.
 const FENCED_FROM: i16 = 2;
 
 pub(crate) async fn handle(

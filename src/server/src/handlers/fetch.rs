@@ -1,4 +1,4 @@
-//! Fetch: parks until there is enough, and beyond 2 KiB leaves without a copy of its records.
+//! Fetch: waits until enough data is available. Records beyond 2 KiB are sent without copying.
 
 use std::time::Duration;
 
@@ -28,11 +28,11 @@ use crate::router::{RequestContext, encode, encoded};
 use crate::shard::Shard;
 use crate::stages::Stages;
 
-/// From this version on topics are named by their ids.
+/// The first version that identifies topics by ID.
 const TOPIC_IDS_FROM: i16 = 13;
 
-/// Fetches. The reply holds the records' memory until they have been sent;
-/// `lags` says whether the reader has yet to take what was sent before.
+/// Handles a fetch. The reply holds the records' memory until they are sent. `lags` returns whether the client has yet
+/// to read earlier responses.
 pub(crate) async fn handle(
     shard: &Shard,
     context: &RequestContext,
@@ -66,7 +66,7 @@ pub(crate) async fn handle(
     work.spend(request.partitions.len() + denied.len()).await;
     let (mut outcome, held) = shard.broker.fetch_within(request, lags).await;
     if outcome.session_id != 0 {
-        // Each of its partitions has been asked for under these rights.
+        // Every partition of the session has been authorized at this ACL version.
         context
             .session
             .fetches_at
@@ -86,11 +86,12 @@ pub(crate) async fn handle(
     context.reply(encoded(header, answer), held)
 }
 
-/// Takes those partitions out of a request that its user may not read: they are answered at once.
+/// Removes the partitions that the client may not read from the request, and returns their errors. If there are any,
+/// the fetch does not wait.
 ///
 /// # Errors
-/// A session that was made before rights changed, or by somebody else: its client begins a new one, in which each
-/// partition is asked for again.
+/// The fetch session was created before an ACL change, or by another connection or principal. The client then starts a
+/// new session, in which every partition is authorized again.
 fn admit(
     shard: &Shard,
     context: &RequestContext,
@@ -128,8 +129,8 @@ fn admit(
     Ok(denied.map(refused).collect())
 }
 
-/// Why nothing of a request can be looked at: an isolation level that does not exist, or a
-/// replica, as which nobody can be known here.
+/// Returns the error code for a request that is rejected entirely: an invalid isolation level, or a follower fetch,
+/// since there are no other replicas.
 fn refusal(request: &WireRequest) -> Option<i16> {
     if !matches!(request.isolation_level, 0 | 1) {
         return Some(UNKNOWN_SERVER_ERROR);
@@ -260,8 +261,8 @@ fn partition(
     }
 }
 
-/// The aborted transactions that the records may have something of, for who reads committed ones alone: null, or
-/// an empty list where Kafka has that.
+/// Returns the aborted transactions that may overlap the records, for read-committed consumers. Otherwise returns null
+/// or an empty list, matching Kafka.
 fn aborted(
     isolation: Isolation,
     error_code: i16,

@@ -1,4 +1,4 @@
-//! FindCoordinator: the broker that is a group's, or a transactional id's.
+//! FindCoordinator: the coordinator of a group or transactional ID.
 
 use tailwater_broker::error_code::{
     COORDINATOR_NOT_AVAILABLE, GROUP_AUTHORIZATION_FAILED, INVALID_REQUEST, NONE,
@@ -14,10 +14,10 @@ use super::common::{broker_id, text};
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
-/// From this version on a request has any number of keys.
+/// The first version with multiple keys per request.
 const BATCHED_FROM: i16 = 4;
 
-/// Kafka's types of coordinators.
+/// Kafka's coordinator key types.
 const GROUP: i8 = 0;
 const TRANSACTION: i8 = 1;
 
@@ -51,7 +51,7 @@ pub(crate) async fn handle(
     })
 }
 
-/// The coordinator of that group or transactional id, or why there is none.
+/// Returns the coordinator of a group or transactional ID, or an entry with the error code.
 fn found(shard: &Shard, refusal: i16, key_type: i8, key: StrBytes) -> Coordinator {
     let owner = match key_type {
         TRANSACTION => shard.broker.transaction_coordinator(&key),
@@ -67,13 +67,13 @@ fn found(shard: &Shard, refusal: i16, key_type: i8, key: StrBytes) -> Coordinato
             .with_node_id(broker_id(node))
             .with_host(node.host.clone())
             .with_port(i32::from(node.port)),
-        // Their topic has gone meanwhile.
+        // The coordinators' internal topic was deleted in the meantime.
         (NONE, None) => answer.with_error_code(COORDINATOR_NOT_AVAILABLE),
         _ => answer.with_error_code(refusal),
     }
 }
 
-/// Why there is no such coordinator; [`NONE`] if there is.
+/// Ensures that the coordinators' internal topic exists. Returns the error code, or [`NONE`] on success.
 async fn refusal(shard: &Shard, key_type: i8) -> i16 {
     let ensured = match key_type {
         GROUP => shard.broker.ensure_group_coordinators().await,
@@ -83,13 +83,13 @@ async fn refusal(shard: &Shard, key_type: i8) -> i16 {
     match ensured {
         Ok(()) => NONE,
         Err(error) => {
-            tracing::warn!(%error, "the topic of the coordinators cannot be made");
+            tracing::warn!(%error, "failed to create the coordinators' internal topic");
             COORDINATOR_NOT_AVAILABLE
         }
     }
 }
 
-/// Kafka's sentence for each of these.
+/// Returns Kafka's message for an error code.
 fn sentence(error_code: i16) -> &'static str {
     match error_code {
         NONE => "NONE",

@@ -1,4 +1,4 @@
-//! What the handlers of groups say in the same way.
+//! Helpers shared by the handlers of the group APIs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,32 +13,32 @@ use uuid::Uuid;
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
-/// A request's text as groups keep it: of its own, so that the frame may go.
+/// Copies a string from a request, so that group state does not keep the frame alive.
 pub(super) fn owned(text: &StrBytes) -> Arc<str> {
     Arc::from(&**text)
 }
 
-/// As [`owned`], of what may be absent.
+/// Copies an optional string, like [`owned`].
 pub(super) fn owned_option(text: Option<&StrBytes>) -> Option<Arc<str>> {
     text.map(owned)
 }
 
-/// A text of a group for an answer.
+/// Converts a string from group state for a response.
 pub(super) fn shown(text: &Arc<str>) -> StrBytes {
     StrBytes::from(text.to_string())
 }
 
-/// As [`shown`], of what may be absent.
+/// Converts an optional string, like [`shown`].
 pub(super) fn shown_option(text: Option<&Arc<str>>) -> Option<StrBytes> {
     text.map(shown)
 }
 
-/// Kafka's code of a result.
+/// Returns the Kafka error code of a result.
 pub(super) fn code_of<T>(result: &Result<T, GroupError>) -> i16 {
     result.as_ref().map_or_else(GroupError::code, |_| NONE)
 }
 
-/// Who asks, as descriptions of groups show it.
+/// Returns the client ID and host, as shown in group descriptions.
 pub(super) fn identity(context: &RequestContext) -> Identity {
     let host = context.session.peer().map(|peer| format!("/{}", peer.ip()));
     Identity {
@@ -61,12 +61,12 @@ pub(super) async fn ask_each(
     groups.into_iter().zip(answers)
 }
 
-/// A reply that does not belong to its request: a mistake of ours.
+/// Panics on a coordinator response that does not match its request, which is a broker bug.
 pub(super) fn foreign(reply: &Reply) -> ! {
-    unreachable!("the reply belongs to the request: {reply:?}")
+    unreachable!("unexpected coordinator response: {reply:?}")
 }
 
-/// The topics of a request that names them by id: their names, as far as there are such topics.
+/// Resolves topic IDs to names, skipping unknown IDs.
 pub(super) fn names(
     image: &MetadataImage,
     ids: impl Iterator<Item = Uuid>,

@@ -1,4 +1,4 @@
-//! Heartbeat: a member of a classic group says that it is there.
+//! Heartbeat: keeps the session of a classic group's member alive.
 
 use tailwater_group::{GroupError, Heartbeat, Reply, Request};
 use tailwater_security::Operation;
@@ -38,8 +38,8 @@ pub(crate) async fn handle(
     Response::Heartbeat(HeartbeatResponse::default().with_error_code(code))
 }
 
-/// While the groups are still being read a heartbeat is answered as if all were well, as Kafka
-/// answers it: some clients end at any other answer. The next one is told the truth.
+/// Reports success while the coordinator is loading, as Kafka does, because some clients treat any error here as fatal.
+/// A later heartbeat gets the real result.
 fn while_loading(result: Result<(), GroupError>) -> Result<(), GroupError> {
     match result {
         Err(GroupError::CoordinatorLoadInProgress) => Ok(()),

@@ -1,4 +1,4 @@
-//! InitProducerId: an id that nobody had before, or the one of a transactional id with its next epoch.
+//! InitProducerId: allocates a new producer ID, or returns that of a transactional ID with a bumped epoch.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::shard::Shard;
 const NO_ID: i64 = -1;
 const NO_EPOCH: i16 = -1;
 
-/// From this version on clients know that they are fenced.
+/// The first version that supports PRODUCER_FENCED.
 const FENCED_FROM: i16 = 4;
 
 pub(crate) async fn handle(
@@ -26,7 +26,7 @@ pub(crate) async fn handle(
     request: InitProducerIdRequest,
 ) -> Response {
     let known = (request.producer_id.0, request.producer_epoch);
-    // An id without an epoch, or the other way round, means nothing.
+    // The producer ID and epoch must be both present or both absent.
     if (known.0 == NO_ID) != (known.1 == NO_EPOCH) {
         return refused(INVALID_REQUEST);
     }

@@ -16,11 +16,11 @@ use super::groups::{foreign, identity, owned, owned_option, shown, shown_option}
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
-/// Before this version the session timeout is also how long a rebalance waits.
+/// The first version with a rebalance timeout. Earlier ones use the session timeout instead.
 const REBALANCE_TIMEOUT_FROM: i16 = 1;
-/// KIP-394: a new member is told its id, and joins again with it.
+/// The first version in which a new member is assigned an ID and must rejoin with it (KIP-394).
 const KNOWN_MEMBER_FROM: i16 = 4;
-/// KIP-814: a leader may be told that it need not assign.
+/// The first version in which the leader can be told to skip assignment (KIP-814).
 const SKIP_ASSIGNMENT_FROM: i16 = 9;
 /// The number of ACL checks between two yields.
 const CHECKS_PER_SLICE: usize = 256;
@@ -74,7 +74,7 @@ async fn has_denied_topics(shard: &Shard, context: &RequestContext, join: &JoinG
 fn translate(context: &RequestContext, request: JoinGroupRequest, group: Arc<str>) -> JoinGroup {
     let version = context.header.version;
     let protocols = request.protocols.iter().map(|protocol| {
-        // Copied: the group keeps it for as long as the member lives, and not the whole frame.
+        // Copy the metadata: the group keeps it for the member's lifetime, and must not keep the whole frame.
         let metadata = Bytes::copy_from_slice(&protocol.metadata);
         (owned(&protocol.name), metadata)
     });

@@ -1,4 +1,4 @@
-//! LeaveGroup: members of a classic group go. Before version 3 it is one.
+//! LeaveGroup: removes members from a classic group.
 
 use tailwater_group::{GroupError, LeaveGroup, LeavingMember, MemberResult, Reply, Request};
 use tailwater_security::Operation;
@@ -12,7 +12,7 @@ use super::groups::{code_of, foreign, owned, owned_option, shown, shown_option};
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
-/// From this version on any number of members leave.
+/// The first version with multiple members per request.
 const BATCHED_FROM: i16 = 3;
 
 pub(crate) async fn handle(
@@ -45,7 +45,7 @@ pub(crate) async fn handle(
             Ok(Reply::Left(Ok(members))) => {
                 response.with_members(members.into_iter().map(member).collect_yielding().await)
             }
-            // Who leaves a group that is not there is told of itself.
+            // For an unknown group, the error is reported for each member.
             Ok(Reply::Left(Err(GroupError::UnknownMemberId))) => {
                 response.with_members(members.into_iter().map(unknown).collect())
             }

@@ -1,4 +1,4 @@
-//! ListGroups: the groups of all coordinators, by state and type if asked.
+//! ListGroups: the groups of all coordinators, optionally filtered by state and type.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

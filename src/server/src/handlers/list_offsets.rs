@@ -17,7 +17,7 @@ use super::common::{duplicates, isolation};
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
-/// What stands for "nothing" in an offset or a timestamp.
+/// The value of an absent offset or timestamp.
 const NONE: i64 = -1;
 
 pub(crate) async fn handle(
@@ -40,7 +40,7 @@ pub(crate) async fn handle(
     for (topic, partition) in wanted() {
         work.spend(1).await;
         if twice.contains(&(topic.name.as_bytes(), partition.partition_index)) {
-            let error = "A partition stands in the request more than once.".to_owned();
+            let error = "A partition appears more than once in the request.".to_owned();
             verdicts.push(Some(BrokerError::InvalidRequest(error)));
             continue;
         }
@@ -69,7 +69,7 @@ pub(crate) async fn handle(
         let partitions = topic.partitions.into_iter().map(|partition| {
             let result = match verdicts.next().expect("one for each partition") {
                 Some(error) => Err(error),
-                None => answers.next().expect("the broker answers each query"),
+                None => answers.next().expect("the broker returns a result for each query"),
             };
             partition_response(partition.partition_index, result)
         });
@@ -99,14 +99,14 @@ fn partition_response(
     }
 }
 
-/// The version from which on a client may ask for a timestamp with a meaning of its own.
+/// Returns the first version that supports `timestamp`, whose negative values have special meanings.
 fn first_version_of(timestamp: i64) -> i16 {
     match timestamp {
         -3 => 7,
         -4 => 8,
         -5 => 9,
         -6 => 11,
-        // No version gives these a meaning.
+        // No version defines these values.
         ..-6 => i16::MAX,
         _ => 1,
     }

@@ -1,4 +1,5 @@
-//! ListTransactions: the transactional ids of all coordinators, by state, producer, age and name if asked.
+//! ListTransactions: the transactional IDs of all coordinators, optionally filtered by state, producer ID, duration and
+//! pattern.
 
 use std::sync::Arc;
 
@@ -17,7 +18,7 @@ use crate::apis::Answer;
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
-/// States of Kafka's that nothing is ever in here: steps that are one with the next.
+/// Kafka's transient transaction states that never occur here, because the step is merged with the next one.
 const NEVER: [&str; 2] = ["Dead", "PrepareEpochFence"];
 
 pub(crate) async fn handle(
@@ -43,7 +44,7 @@ async fn listed(
     let asked = &request.state_filters;
     let state = |name: &StrBytes| State::from_name(name);
     let mut states: Vec<State> = Vec::new();
-    // Each state once: coordinators compare every transactional id with the list.
+    // Deduplicate the states: coordinators compare every transactional ID with the list.
     for state in asked.iter().filter_map(state) {
         if !states.contains(&state) {
             states.push(state);
@@ -54,7 +55,7 @@ async fn listed(
         .filter(|name| state(name).is_none() && !NEVER.contains(&&***name))
         .cloned()
         .collect();
-    // Only states that nothing is in.
+    // The filter names only states that never occur.
     let nothing = states.is_empty() && !asked.is_empty();
     let response = response.with_unknown_state_filters(unknown);
     let principal = context.session.access.principal();
@@ -81,7 +82,8 @@ async fn listed(
         _ if nothing => Vec::new(),
         Some(mut pattern) => match pattern.filter(found, |listed| &listed.id, sees).await {
             Ok(matched) => {
-                // Until the request has its turn, the pattern's permit limits how many such lists exist.
+                // Until the request has the permit to build its response, the pattern's permit limits how many such
+                // lists exist.
                 let (replies, lags) = (&shard.large_replies, context.lags.get());
                 replies.turn(context, Answer::FromOthers, lags).await;
                 matched

@@ -1,4 +1,4 @@
-//! Metadata: topics by name or id, and the one broker. Unknown topics may come to be by it.
+//! Metadata: the brokers, and topics by name or ID. May auto-create unknown topics.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,13 +25,13 @@ use crate::router::RequestContext;
 use crate::security::{Authorizer, Change, OPERATIONS_NOT_ASKED};
 use crate::shard::Shard;
 
-/// Version 0 cannot say null: its empty list means all topics.
+/// Version 0 has no null list, so an empty list means all topics.
 const EMPTY_IS_ALL_BEFORE: i16 = 1;
-/// From here on requests have ids, which mean something only from [`IDS_WORK_FROM`] on.
+/// The first version with topic IDs in the request. They are supported only from [`IDS_WORK_FROM`].
 const IDS_STAND_FROM: i16 = 10;
 const IDS_WORK_FROM: i16 = 12;
 
-/// What a request asks for.
+/// The topics that a request selects.
 enum Wanted {
     All,
     Names(BTreeSet<StrBytes>),
@@ -86,7 +86,7 @@ pub(crate) async fn handle(
     )
 }
 
-/// Whether a request may make topics: then it waits for them to be durable.
+/// Returns whether the request may auto-create topics, in which case it waits for them to be durable.
 pub(crate) fn creates(shard: &Shard, request: &MetadataRequest) -> bool {
     let image = shard.broker.image();
     let missing = |topic: &MetadataRequestTopic| {
@@ -98,7 +98,7 @@ pub(crate) fn creates(shard: &Shard, request: &MetadataRequest) -> bool {
     request.allow_auto_topic_creation && request.topics.iter().flatten().any(missing)
 }
 
-/// Reads what is asked for; an error is of the whole request.
+/// Parses the request's topic selection. An error code applies to the whole request.
 async fn wanted(version: i16, topics: Option<&[MetadataRequestTopic]>) -> Result<Wanted, i16> {
     let topics = match topics {
         None => return Ok(Wanted::All),
@@ -139,11 +139,11 @@ fn refused(request: MetadataRequest, error_code: i16) -> MetadataResponse {
     response.with_error_code(error_code)
 }
 
-/// What is asked for each topic, and who asks.
+/// Builds the topic entries of one response.
 struct Asks<'a> {
     shard: &'a Shard,
     authorizer: Authorizer<'a>,
-    /// Whether they want to know what they may do.
+    /// Whether to include authorized operations.
     operations: bool,
 }
 
@@ -256,7 +256,7 @@ fn partitions(topic: &MetadataResponseTopic) -> usize {
     topic.partitions.len()
 }
 
-/// What an unknown name is: one that could be a topic's, or not.
+/// Returns the error code for a topic that does not exist, depending on whether its name is valid.
 pub(super) fn unknown_code(name: &str) -> i16 {
     if check_topic_name(name).is_ok() {
         UNKNOWN_TOPIC_OR_PARTITION

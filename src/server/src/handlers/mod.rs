@@ -1,8 +1,7 @@
-//! One file an API: Kafka's messages to the broker's plain data, and back.
+//! The request handlers, one file per API. They translate between Kafka's messages and the broker's types.
 //!
-//! Handlers own what Kafka says about each version of an API: which fields mean what, which
-//! errors stand where. They must not know how the broker comes to its answers. None of them
-//! keeps anything between two requests.
+//! Handlers own all version-specific protocol rules: the meaning of fields and the placement of error codes. They do
+//! not depend on the broker's internals, and keep no state between requests.
 
 pub(crate) mod acls;
 pub(crate) mod add_offsets_to_txn;

@@ -1,4 +1,4 @@
-//! OffsetCommit: by name, and from version 10 on by id.
+//! OffsetCommit: commits a group's offsets, by topic name or, from version 10, by topic ID.
 
 use std::sync::Arc;
 
@@ -20,13 +20,13 @@ use super::offsets_to_commit::OffsetsToCommit;
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
-/// From this version on topics are named by their ids.
+/// The first version that identifies topics by ID.
 const IDS_FROM: i16 = 10;
-/// From this version on a group that is not there is called so.
+/// The first version that reports GROUP_ID_NOT_FOUND for an unknown group.
 const NOT_FOUND_FROM: i16 = 9;
-/// From this version on members of the new protocol may commit.
+/// The first version that members of KIP-848 consumer groups may use.
 const EPOCHS_FROM: i16 = 9;
-/// The last version in which a client says how long to keep offsets.
+/// The last version with a client-specified retention time.
 const RETENTION_UPTO: i16 = 4;
 
 pub(crate) async fn handle(
@@ -76,7 +76,7 @@ pub(crate) async fn handle(
     answer(request.topics, codes.await)
 }
 
-/// Asks the coordinator.
+/// Sends the commit to the coordinator and returns an error code per offset.
 async fn committed(shard: &Shard, version: i16, commit: CommitOffsets) -> Vec<i16> {
     let (group, count) = (commit.group.clone(), commit.offsets.len());
     let results = match shard.broker.ask_group(group, Request::Commit(commit)).await {

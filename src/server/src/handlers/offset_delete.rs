@@ -1,4 +1,4 @@
-//! OffsetDelete: forgets offsets of a group that nobody is subscribed to.
+//! OffsetDelete: deletes a group's committed offsets for topics that no member subscribes to.
 
 use std::sync::Arc;
 
@@ -54,7 +54,7 @@ pub(crate) async fn handle(
             let result = if known(&topic.name, index) {
                 results
                     .next()
-                    .expect("the coordinator answers each partition")
+                    .expect("the coordinator returns a result for each partition")
             } else if may(&topic.name) {
                 Err(GroupError::UnknownTopicOrPartition)
             } else {
@@ -74,7 +74,7 @@ pub(crate) async fn handle(
     )
 }
 
-/// What the coordinator says of each of these partitions.
+/// Sends the deletion to the coordinator and returns a result per partition.
 async fn delete(
     shard: &Shard,
     request: &OffsetDeleteRequest,
@@ -84,7 +84,7 @@ async fn delete(
         return Ok(Vec::new());
     }
     if request.group_id.is_empty() {
-        // The nameless group may commit, and no more.
+        // The empty group ID is valid for commits, but not for deletions.
         return Err(GroupError::InvalidGroupId);
     }
     let group = owned(&request.group_id);

@@ -1,5 +1,5 @@
-//! OffsetFetch: of one group before version 8, of several from then on; topics are named by their
-//! ids from version 10 on.
+//! OffsetFetch: the committed offsets of one group or, from version 8, of several. Topics are identified by ID from
+//! version 10.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,11 +25,11 @@ use super::groups::{foreign, names, owned, owned_option, shown_option};
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
-/// From this version on an answer has an error of its own.
+/// The first version with a top-level error code.
 const GROUP_ERROR_FROM: i16 = 2;
-/// From this version on a request asks for several groups.
+/// The first version with multiple groups per request.
 const BATCHED_FROM: i16 = 8;
-/// From this version on topics are named by their ids.
+/// The first version that identifies topics by ID.
 const IDS_FROM: i16 = 10;
 
 pub(crate) async fn handle(
@@ -65,7 +65,7 @@ pub(crate) async fn handle(
     let mut answers = shard.broker.ask_groups(asks, &budget).await.into_iter();
     let id_of = |name: &str| image.topic(name).map(|topic| topic.id);
     let groups = groups.into_iter().zip(denied).map(|(group, denied)| {
-        let mut answer = || answers.next().expect("each ask has an answer");
+        let mut answer = || answers.next().expect("each request has a response");
         let fetched = match denied {
             true => Err(GroupError::Denied),
             false => match answer() {
@@ -87,7 +87,7 @@ pub(crate) async fn handle(
         let hidden: Vec<_> = hidden.collect();
         let mut group = answered(version, group, fetched, &id_of);
         if group.error_code == 0 && !denied {
-            // Of all topics, those that may not be seen are left out.
+            // When fetching all topics, omit those that the client may not describe.
             group.topics.retain(|topic| may(&topic.name));
             let keys: BTreeSet<_> = hidden.iter().map(|own| (own.topic_id, &own.name)).collect();
             group
@@ -109,7 +109,7 @@ fn respond(version: i16, mut groups: Vec<OffsetFetchResponseGroup>) -> Response 
     Response::OffsetFetch(if version >= BATCHED_FROM {
         response.with_groups(groups)
     } else {
-        let group = groups.pop().expect("there is one");
+        let group = groups.pop().expect("older versions have exactly one group");
         response
             .with_error_code(if version >= GROUP_ERROR_FROM {
                 group.error_code
@@ -136,7 +136,7 @@ fn one_group(request: OffsetFetchRequest) -> OffsetFetchRequestGroup {
         .with_topics(topics)
 }
 
-/// What the coordinator is asked. Topics of unknown ids are left out: it cannot know them.
+/// Builds the coordinator request, omitting unknown topic IDs and unauthorized topics.
 fn translate(
     version: i16,
     group: &OffsetFetchRequestGroup,
@@ -176,7 +176,7 @@ fn answered(
     let response = OffsetFetchResponseGroup::default().with_group_id(group.group_id);
     let fetched = match fetched {
         Ok(fetched) => fetched,
-        // Version 1 has no place for an error but the partitions.
+        // Version 1 can report errors only per partition.
         Err(error) if version < GROUP_ERROR_FROM => {
             let topics = group.topics.into_iter().flatten();
             return response.with_topics(topics.map(|t| failed(t, &error)).collect());
@@ -187,11 +187,11 @@ fn answered(
     let mut unknown = Vec::new();
     for (topic, partitions) in fetched.topics {
         let TopicRef::Name(name) = topic else {
-            unreachable!("the coordinator is asked by name")
+            unreachable!("the coordinator request uses topic names")
         };
         let id = id_of(&name);
         if version >= IDS_FROM && id.is_none() {
-            // A topic that is gone has no id to be named by.
+            // A deleted topic has no ID to report.
             continue;
         }
         let partitions = partitions.iter().map(partition).collect();
@@ -221,7 +221,7 @@ fn partition(fetched: &FetchedOffset) -> OffsetFetchResponsePartitions {
         .with_error_code(fetched.error.as_ref().map_or(0, GroupError::code))
 }
 
-/// A topic of which nothing can be told.
+/// Returns a topic entry with `error` on every partition.
 fn failed(topic: OffsetFetchRequestTopics, error: &GroupError) -> OffsetFetchResponseTopics {
     let partition = |index: &i32| {
         OffsetFetchResponsePartitions::default()
@@ -238,7 +238,7 @@ fn failed(topic: OffsetFetchRequestTopics, error: &GroupError) -> OffsetFetchRes
         .with_partitions(partitions)
 }
 
-/// The same in the form of the versions before there were several groups.
+/// Converts a topic entry to the format used before version 8.
 fn old_topic(topic: OffsetFetchResponseTopics) -> OffsetFetchResponseTopic {
     let partition = |partition: OffsetFetchResponsePartitions| {
         OffsetFetchResponsePartition::default()

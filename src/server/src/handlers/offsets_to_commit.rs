@@ -1,5 +1,4 @@
-//! The offsets of a commit, with or without a transaction: those whose partitions are there go to the
-//! coordinator, and each gets its result in its place.
+//! Offset validation shared by OffsetCommit and TxnOffsetCommit.
 
 use std::sync::Arc;
 
@@ -7,17 +6,18 @@ use tailwater_broker::error_code::{UNKNOWN_TOPIC_ID, UNKNOWN_TOPIC_OR_PARTITION}
 use tailwater_broker::metadata::MetadataImage;
 use tailwater_group::{GroupError, OffsetToCommit, TopicRef};
 
-/// See the module.
+/// The offsets of one commit request. Those for existing partitions go to the coordinator, and results are returned in
+/// request order.
 #[derive(Default)]
 pub(super) struct OffsetsToCommit {
-    /// For the coordinator.
+    /// The valid offsets, to be sent to the coordinator.
     offsets: Vec<OffsetToCommit>,
-    /// Of each of the request, why it does not go there.
+    /// For each offset in the request, the error that keeps it from the coordinator, if any.
     refusals: Vec<Option<GroupError>>,
 }
 
 impl OffsetsToCommit {
-    /// Takes one, of a topic that may not be there.
+    /// Adds one offset, or records an error if its topic or partition is invalid.
     pub(super) fn add(
         &mut self,
         image: &MetadataImage,
@@ -44,7 +44,8 @@ impl OffsetsToCommit {
         });
     }
 
-    /// Has the coordinator commit those that can be, if any: `ask` gives Kafka's code for each. The codes of all.
+    /// Commits the valid offsets, if any, through `ask`, which returns an error code for each. Returns the error codes
+    /// of all offsets in request order.
     pub(super) async fn commit(
         self,
         ask: impl AsyncFnOnce(Vec<OffsetToCommit>) -> Vec<i16>,
@@ -58,7 +59,7 @@ impl OffsetsToCommit {
             Some(error) => error.code(),
             None => match committed
                 .next()
-                .expect("the coordinator answers each offset")
+                .expect("the coordinator returns a result for each offset")
             {
                 // Deleted since `add`. Older request versions have no error code for topic ids.
                 UNKNOWN_TOPIC_ID => UNKNOWN_TOPIC_OR_PARTITION,

@@ -1,7 +1,7 @@
-//! Produce: the one API whose requests overlap.
+//! Produce: the only API whose requests are pipelined.
 //!
-//! [`begin`] gives the batches to the broker, [`poll_reply`] waits for what `acks` promises. The request stays
-//! until its answer is written, which walks it: topics and partitions are named in it.
+//! [`begin`] passes the batches to the broker, and [`poll_reply`] waits until `acks` is satisfied. The request is kept
+//! until its response is written, because the response takes its topics and partitions from it.
 
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -23,18 +23,18 @@ use crate::router::Incoming;
 use crate::shard::Shard;
 use crate::whose::Whose;
 
-/// From this version on batches may be compressed with zstd (KIP-110).
+/// The first version that allows zstd compression (KIP-110).
 const ZSTD_FROM: i16 = 7;
-/// From this version on clients know the error by which they can abort a transaction and go on (KIP-890).
+/// The first version that supports TRANSACTION_ABORTABLE (KIP-890).
 const CAN_ABORT_FROM: i16 = 11;
-/// From this version on a produce itself adds its partitions to its transaction.
+/// The first version in which a produce adds its own partitions to the transaction.
 const ADDS_FROM: i16 = 12;
 
-/// Kafka's own administrative client: it alone may write to the broker's own topics.
+/// The client ID of Kafka's admin tools, the only one allowed to write to internal topics.
 const ADMIN_CLIENT: &str = "__admin_client";
 
-/// Has the broker check the batches of a produce, and take them if it can at once: whether it has. `false` for
-/// any other request.
+/// Validates a produce and tries to submit its batches without waiting. Returns whether they were submitted; `false`
+/// for any other API.
 pub(crate) fn begin(shard: &Shard, incoming: &mut Incoming) -> bool {
     let Some(Request::Produce(request)) = &mut incoming.body else {
         return false;
@@ -70,7 +70,8 @@ pub(crate) fn begin(shard: &Shard, incoming: &mut Incoming) -> bool {
     produce.try_submit()
 }
 
-/// Ready when a produce has added its answer to `answers`. Any other request has had its reply since its ordered stage.
+/// Polls a produce until it completes, then appends its response to `answers`. Always ready for other APIs, whose reply
+/// is set in the ordered stage.
 pub(crate) fn poll_reply(
     shard: &Shard,
     exchange: &mut Exchange<Incoming>,
@@ -88,14 +89,14 @@ pub(crate) fn poll_reply(
     reply.whose = Whose::of(context, &exchange.stages, || about(shard, request));
     let wait_ms = context.hold_up(shard, Some((QuotaKey::Produce, context.frame_bytes)));
     match request.acks {
-        // Such a producer reads no answer: it learns of an error by losing its connection.
+        // An acks=0 producer reads no response, so an error is signalled by closing the connection.
         0 => reply.then_close = produce.outcomes().any(Result::is_err),
         _ => {
             let answer = ProduceAnswer::new(answers, &context.header, request.topics.len());
             write(shard, answer, request, produce, wait_ms);
         }
     }
-    // What the frame's charge stood for goes with it: the reply may wait long for its reader.
+    // Free the frame's data together with its charge: the response may wait a long time for a slow reader.
     context.client_id = None;
     incoming.body = None;
     incoming.produce = None;
@@ -103,7 +104,7 @@ pub(crate) fn poll_reply(
     Poll::Ready(())
 }
 
-/// The first partition that a request names, and how many others there are.
+/// Describes a request by its first partition and the number of other partitions.
 fn about(shard: &Shard, request: &ProduceRequest) -> String {
     let count: usize = request
         .topics
@@ -142,7 +143,7 @@ fn write(
     let mut leaders = Vec::new();
     for topic in &request.topics {
         let partitions = topic.partitions.iter().map(|asked| {
-            let part = parts.next().expect("the broker answers each part");
+            let part = parts.next().expect("the broker returns a result for each partition");
             let answer = partition(shard, &topic.topic, asked.index, part);
             if let Some(leader) = answer.current_leader {
                 leaders.push(leader);
@@ -153,7 +154,7 @@ fn write(
     }
     assert!(
         parts.next().is_none(),
-        "the broker answers nothing but the parts"
+        "the broker returns exactly one result per partition"
     );
     match leaders.is_empty() {
         true => answer.end(wait_ms, &[]),
@@ -177,7 +178,7 @@ fn partition(
         },
         Err(refusal) => {
             let error_code = refusal.error.code();
-            assert_ne!(error_code, NONE, "a refusal has a code");
+            assert_ne!(error_code, NONE, "an error has a nonzero code");
             let record_errors = refusal.record_errors.iter().cloned();
             ProducePartitionResponse {
                 log_start_offset: refusal.log_start_offset,

@@ -1,4 +1,4 @@
-//! SaslHandshake and SaslAuthenticate: a client says how it logs in, and does.
+//! SaslHandshake and SaslAuthenticate: mechanism selection and the SASL exchange.
 
 use bytes::{BufMut, BytesMut};
 use smallvec::smallvec;
@@ -18,20 +18,20 @@ use crate::security::{Action, AuthFailure, Event, Step};
 use crate::shard::Shard;
 use crate::stages::Stages;
 
-/// The first version of SaslHandshake after which the login's messages come in requests of their own.
+/// The first SaslHandshake version after which SASL messages are wrapped in SaslAuthenticate requests.
 const WRAPPED_FROM: i16 = 1;
 
 /// The challenge that rejects a bearer token (RFC 7628, section 3.2.2).
 const INVALID_TOKEN: &str = r#"{"status":"invalid_token"}"#;
 
-/// Stands for the header of a message that has none.
+/// The placeholder header for a SASL message that is sent without one.
 pub(crate) const BARE: RequestHeader = RequestHeader {
     api: ApiKey::SaslAuthenticate,
     version: -1,
     correlation_id: 0,
 };
 
-/// Answers both. A login that fails ends its connection, once its client has been told.
+/// Handles both APIs. A failed authentication closes the connection after the response is sent.
 pub(crate) async fn login(
     shard: &Shard,
     context: &RequestContext,
@@ -49,7 +49,7 @@ pub(crate) async fn login(
             }
             (Response::SaslAuthenticate(answer), fails)
         }
-        _ => unreachable!("the router gives nothing else"),
+        _ => unreachable!("the router passes only SASL requests"),
     };
     stages.stamp_done();
     let mut reply = context.reply(encode(header, response), None);
@@ -158,11 +158,11 @@ fn report_failure(shard: &Shard, context: &RequestContext, failure: &AuthFailure
     }
 }
 
-/// An answer without a response around it: a length and the message. A login that has failed has none.
+/// Builds a headerless response: a length prefix and the SASL message. Nothing is sent if authentication failed.
 fn bare(context: &RequestContext, answer: &SaslAuthenticateResponse, fails: bool) -> Reply {
     let message = &answer.auth_bytes;
     let mut bytes = BytesMut::with_capacity(4 + message.len());
-    bytes.put_i32(i32::try_from(message.len()).expect("a login's messages are short"));
+    bytes.put_i32(i32::try_from(message.len()).expect("SASL messages are short"));
     bytes.put_slice(message);
     let encoded = Encoded {
         total_bytes: bytes.len(),

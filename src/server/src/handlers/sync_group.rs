@@ -1,4 +1,4 @@
-//! SyncGroup: waits until the group's leader has assigned.
+//! SyncGroup: waits for the group leader's assignment.
 
 use bytes::Bytes;
 use tailwater_group::{GroupError, Reply, Request, SyncGroup};
@@ -10,7 +10,7 @@ use super::groups::{foreign, owned, owned_option, shown_option};
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
-/// From this version on a member must say what protocol it believes in.
+/// The first version in which the protocol type and name are required.
 const PROTOCOL_FROM: i16 = 5;
 
 pub(crate) async fn handle(
@@ -39,7 +39,7 @@ pub(crate) async fn handle(
         protocol_name: owned_option(request.protocol_name.as_ref()),
         assignments: assignments.collect(),
     };
-    // All of it is copied: its frame may go.
+    // Everything has been copied, so the frame can be freed.
     drop(request);
     let answer = shard
         .broker

@@ -1,4 +1,4 @@
-//! What the handlers of transactions say in the same way.
+//! Helpers shared by the handlers of the transaction APIs.
 
 use std::sync::Arc;
 
@@ -8,17 +8,17 @@ use tailwater_wire::messages::TopicName;
 
 use super::common::topic_name;
 
-/// From this version of EndTxn on clients know the error by which they can abort and go on. librdkafka, which does
-/// not, aborts at one that it need not know, and ends its producer at INVALID_TXN_STATE.
+/// The first EndTxn version that supports TRANSACTION_ABORTABLE. librdkafka does not support it, and treats
+/// INVALID_TXN_STATE as fatal, so older versions get an error code on which it aborts the transaction.
 const ABORTABLE_FROM: i16 = 4;
 
-/// The kind of client that a version of AddPartitionsToTxn and EndTxn is for: from 5 on it leaves it to its
-/// produces to add partitions, and its epoch rises with each end (KIP-890).
+/// Returns the transaction version implied by an AddPartitionsToTxn or EndTxn version. From version 5, produce requests
+/// add their own partitions, and every EndTxn bumps the epoch (KIP-890).
 pub(super) fn transaction_version(version: i16) -> i16 {
     if version > 4 { 2 } else { 0 }
 }
 
-/// Kafka's code of a refusal. Clients of versions before `fenced_from` do not know that they are fenced.
+/// Returns the Kafka error code for `version`. Versions before `fenced_from` do not support PRODUCER_FENCED.
 pub(super) fn code(error: TransactionError, version: i16, fenced_from: i16) -> i16 {
     match error {
         TransactionError::ProducerFenced if version < fenced_from => INVALID_PRODUCER_EPOCH,
@@ -29,7 +29,7 @@ pub(super) fn code(error: TransactionError, version: i16, fenced_from: i16) -> i
     }
 }
 
-/// Partitions by topic, as the coordinator has them.
+/// Converts a request's partitions to the coordinator's representation.
 pub(super) fn partitions_of<'a>(
     topics: impl Iterator<Item = (&'a TopicName, &'a Vec<i32>)>,
 ) -> Partitions {
@@ -41,7 +41,7 @@ pub(super) fn partitions_of<'a>(
     partitions
 }
 
-/// Partitions by topic, as answers have them.
+/// Converts the coordinator's partitions for a response.
 pub(super) fn listed(partitions: Partitions) -> impl Iterator<Item = (TopicName, Vec<i32>)> {
     let topics = partitions.into_iter();
     topics.map(|(name, own)| (topic_name(&name), own.into_iter().collect()))

@@ -1,4 +1,4 @@
-//! TxnOffsetCommit: offsets that count once a transaction commits.
+//! TxnOffsetCommit: commits offsets that take effect when the transaction commits.
 
 use std::sync::Arc;
 
@@ -23,11 +23,11 @@ use super::offsets_to_commit::OffsetsToCommit;
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
-/// From this version on the request itself adds the group to the transaction.
+/// The first version in which this request adds the group to the transaction.
 const ADDS_FROM: i16 = 5;
-/// From this version on clients know the error by which they can abort and go on.
+/// The first version that supports TRANSACTION_ABORTABLE.
 const CAN_ABORT_FROM: i16 = 4;
-/// Clients of versions before this one may fail when told that a coordinator is loading (KAFKA-7296).
+/// Clients of earlier versions may fail on COORDINATOR_LOAD_IN_PROGRESS (KAFKA-7296).
 const LOADING_FROM: i16 = 2;
 
 pub(crate) async fn handle(
@@ -86,7 +86,7 @@ pub(crate) async fn handle(
         let committed = broker.commit_offsets_in_transaction(&transaction, producer, commit);
         match committed.await {
             Ok(results) => results.iter().map(code_of).collect(),
-            // The coordinator of transactions cannot say now: the client asks again.
+            // The transaction coordinator cannot verify the transaction now; the client retries.
             Err(BrokerError::NotVerified(_)) => vec![COORDINATOR_NOT_AVAILABLE; count],
             Err(error) => vec![error.code(); count],
         }

@@ -1,5 +1,5 @@
-//! DescribeUserScramCredentials and AlterUserScramCredentials (KIP-554): what users log in with. A password is
-//! never told, and never comes: clients send it salted.
+//! DescribeUserScramCredentials and AlterUserScramCredentials (KIP-554). Passwords are never returned or received:
+//! clients send them salted and hashed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

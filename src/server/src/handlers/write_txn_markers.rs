@@ -1,5 +1,4 @@
-//! WriteTxnMarkers: the ends of transactions, as other brokers and `kafka-transactions.sh abort` have them
-//! written.
+//! WriteTxnMarkers: writes commit or abort markers for other brokers and for `kafka-transactions.sh abort`.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
-//! What the user of a connection may do.
+//! Authorization of a connection's requests.
 //!
-//! Handlers ask an [`Authorizer`] for each resource that a request names, before they do or tell anything. What an
-//! API asks for stands in its row of the table (`apis`); to ask for anything else is a mistake of ours.
+//! Handlers check each resource in a request with an [`Authorizer`] before they act on it or reveal anything. The
+//! permissions that an API may check are listed in its row in `apis`; checking any other is a bug and panics.
 
 use std::cell::RefCell;
 use std::net::IpAddr;
@@ -17,13 +17,13 @@ use crate::apis::Api;
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
-/// The name of the only resource that is a cluster.
+/// The name of the cluster resource.
 const CLUSTER: &str = "kafka-cluster";
 
-/// What stands in an answer when nobody asked what may be done.
+/// The `authorized_operations` value of a response when the client did not request it.
 pub(crate) const OPERATIONS_NOT_ASKED: i32 = i32::MIN;
 
-/// Of one connection.
+/// A connection's principal, address and cached authorization decisions.
 #[derive(Debug)]
 pub(crate) struct Access {
     judge: RefCell<Judge>,
@@ -31,7 +31,7 @@ pub(crate) struct Access {
 }
 
 impl Access {
-    /// Of whoever is at that address.
+    /// Creates the state for `principal` connecting from `host`.
     pub(crate) fn new(principal: Principal, host: IpAddr) -> Self {
         Self {
             judge: RefCell::new(Judge::new(principal, host)),
@@ -39,17 +39,17 @@ impl Access {
         }
     }
 
-    /// Whether it comes from this machine.
+    /// Returns whether the client connected over loopback.
     pub(crate) fn is_here(&self) -> bool {
         self.host.to_canonical().is_loopback()
     }
 
-    /// Whether anybody knows who it is.
+    /// Returns whether the principal is not anonymous.
     pub(crate) fn is_known(&self) -> bool {
         !self.judge.borrow().principal().is_anonymous()
     }
 
-    /// Somebody has logged in.
+    /// Sets the principal after a successful authentication.
     pub(crate) fn enter(&self, principal: Principal) {
         self.judge.replace(Judge::new(principal, self.host));
     }
@@ -70,13 +70,13 @@ impl Access {
         });
     }
 
-    /// Who it is.
+    /// Returns the principal.
     pub(crate) fn principal(&self) -> Principal {
         self.judge.borrow().principal().clone()
     }
 }
 
-/// Answers for one request.
+/// Makes the authorization decisions for one request.
 pub(crate) struct Authorizer<'a> {
     context: &'a RequestContext,
     audit: Option<&'a Audit>,
@@ -84,7 +84,7 @@ pub(crate) struct Authorizer<'a> {
 }
 
 impl RequestContext {
-    /// Who says what this request may do.
+    /// Creates an authorizer for this request from the current metadata image.
     pub(crate) fn authorizer<'a>(&'a self, shard: &'a Shard) -> Authorizer<'a> {
         Authorizer {
             context: self,
@@ -95,23 +95,23 @@ impl RequestContext {
 }
 
 impl Authorizer<'_> {
-    /// Whether anybody's access is checked.
+    /// Returns whether ACLs are enforced.
     pub(crate) fn has_rules(&self) -> bool {
         self.image.settings().access.is_some()
     }
 
-    /// Whether anybody's access is checked or noted at all.
+    /// Returns whether ACLs are enforced or the audit log is enabled.
     pub(crate) fn is_on(&self) -> bool {
         self.image.settings().access.is_some() || self.audit.is_some()
     }
 
-    /// Another number whenever somebody may do something else than before.
+    /// Returns a version number that changes whenever permissions change.
     pub(crate) fn version(&self) -> u64 {
         self.image.access_version()
     }
 
-    /// Whether the request may do that with the resource of that name. A refusal is counted, and the audit log
-    /// has either.
+    /// Returns whether the client may perform `operation` on the named resource. Counts denials and audits both
+    /// outcomes.
     pub(crate) fn may(&self, operation: Operation, resource: ResourceType, name: &str) -> bool {
         let may = self.sees(operation, resource, name);
         self.note(operation, resource, name, may);
@@ -138,14 +138,15 @@ impl Authorizer<'_> {
         }
     }
 
-    /// [`Authorizer::may`] of a topic, by a right to it or to the whole cluster.
+    /// Authorizes a topic operation that may be granted on either the topic or the cluster, like [`Authorizer::may`].
     pub(crate) fn may_topic_of_cluster(&self, operation: Operation, name: &str) -> bool {
         let may = self.sees_cluster(operation) || self.sees(operation, ResourceType::Topic, name);
         self.note(operation, ResourceType::Topic, name, may);
         may
     }
 
-    /// As [`Authorizer::may`], of what is only left out of an answer, or may be allowed by another right.
+    /// Checks a permission like [`Authorizer::may`], without counting or auditing. Used to filter responses, and where
+    /// another permission may also grant access.
     pub(crate) fn sees(&self, operation: Operation, resource: ResourceType, name: &str) -> bool {
         let Some(rules) = &self.image.settings().access else {
             return true;
@@ -153,7 +154,7 @@ impl Authorizer<'_> {
         let needs = Api::of(self.context.header.api).needs;
         assert!(
             needs.contains(&(operation, resource)),
-            "{operation:?} of a {resource:?} is not in the row of {:?}",
+            "{operation:?} on {resource:?} is missing from the API table row of {:?}",
             self.context.header.api
         );
         let acls = &self.image.security().acls;
@@ -162,27 +163,27 @@ impl Authorizer<'_> {
         judge.may(version, (rules, acls), operation, resource, name)
     }
 
-    /// [`Authorizer::may`] of a topic.
+    /// Calls [`Authorizer::may`] for a topic.
     pub(crate) fn may_topic(&self, operation: Operation, name: &str) -> bool {
         self.may(operation, ResourceType::Topic, name)
     }
 
-    /// [`Authorizer::may`] of a group.
+    /// Calls [`Authorizer::may`] for a group.
     pub(crate) fn may_group(&self, operation: Operation, name: &str) -> bool {
         self.may(operation, ResourceType::Group, name)
     }
 
-    /// [`Authorizer::may`] of a transactional id.
+    /// Calls [`Authorizer::may`] for a transactional ID.
     pub(crate) fn may_transact(&self, operation: Operation, name: &str) -> bool {
         self.may(operation, ResourceType::TransactionalId, name)
     }
 
-    /// [`Authorizer::may`] of the cluster.
+    /// Calls [`Authorizer::may`] for the cluster.
     pub(crate) fn may_cluster(&self, operation: Operation) -> bool {
         self.may(operation, ResourceType::Cluster, CLUSTER)
     }
 
-    /// [`Authorizer::sees`] of the cluster.
+    /// Calls [`Authorizer::sees`] for the cluster.
     pub(crate) fn sees_cluster(&self, operation: Operation) -> bool {
         self.sees(operation, ResourceType::Cluster, CLUSTER)
     }
@@ -200,7 +201,7 @@ impl Authorizer<'_> {
         judge.topic_scope(self.image.access_version(), (rules, acls))
     }
 
-    /// Whether the request may do that with any topic at all.
+    /// Returns whether the client may perform `operation` on at least one topic.
     pub(crate) fn may_any_topic(&self, operation: Operation) -> bool {
         let Some(rules) = &self.image.settings().access else {
             return true;
@@ -211,7 +212,7 @@ impl Authorizer<'_> {
         judge.may_any(version, (rules, acls), operation, ResourceType::Topic)
     }
 
-    /// Looks a topic up that the request wants to do that with. Who may not is not told whether there is one.
+    /// Authorizes `operation` on a topic and resolves it. A denied client does not learn whether a topic name exists.
     pub(crate) fn topic(&self, operation: Operation, topic: &TopicRef) -> TopicTarget {
         let name = match topic {
             TopicRef::Name(name) => name,
@@ -226,7 +227,7 @@ impl Authorizer<'_> {
         self.topic_named(operation, name)
     }
 
-    /// As [`Authorizer::topic`], by name.
+    /// Authorizes and resolves a topic by name, like [`Authorizer::topic`].
     pub(crate) fn topic_named(&self, operation: Operation, name: &str) -> TopicTarget {
         match self.may_topic(operation, name) {
             true => self.image.resolve_name(name),
@@ -234,7 +235,7 @@ impl Authorizer<'_> {
         }
     }
 
-    /// All that the request's user may do with a resource, as clients are told: a bit for each operation's number.
+    /// Returns the operations allowed on a resource, as Kafka's bit field indexed by operation code.
     pub(crate) fn operations(&self, resource: ResourceType, name: &str) -> i32 {
         let all = resource.operations().iter().copied();
         let bit = |operation: Operation| 1 << operation as i32;
@@ -249,7 +250,7 @@ impl Authorizer<'_> {
         may.map(bit).sum()
     }
 
-    /// As [`Authorizer::operations`], of the cluster, for who asked: nothing for whoever may not look at it.
+    /// Returns [`Authorizer::operations`] for the cluster if requested, or none if the client lacks DESCRIBE on it.
     pub(crate) fn cluster_operations(&self, is_asked: bool) -> i32 {
         match is_asked {
             false => OPERATIONS_NOT_ASKED,

@@ -1,4 +1,4 @@
-//! A listener as clients meet it: whether it encrypts, and how they say who they are.
+//! A listener's TLS and SASL settings.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
@@ -14,17 +14,17 @@ use tailwater_shards::Instant;
 use crate::config::{CONSOLE_USER, ListenerConfig};
 use crate::limits::PROVIDER_RETRY;
 
-/// What a listener speaks.
+/// A listener's security protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Protocol {
-    /// Whether connections are encrypted.
+    /// Whether connections use TLS.
     pub encrypts: bool,
-    /// Whether clients log in, by SASL.
+    /// Whether clients authenticate with SASL.
     pub logs_in: bool,
 }
 
 impl Protocol {
-    /// Kafka's name.
+    /// Returns the protocol's name in Kafka.
     pub fn name(self) -> &'static str {
         match (self.encrypts, self.logs_in) {
             (false, false) => "PLAINTEXT",
@@ -34,7 +34,7 @@ impl Protocol {
         }
     }
 
-    /// The one of that name.
+    /// Parses a Kafka security protocol name.
     pub fn from_name(name: &str) -> Option<Self> {
         let all = [(false, false), (true, false), (false, true), (true, true)];
         let all = all.map(|(encrypts, logs_in)| Self { encrypts, logs_in });
@@ -42,43 +42,43 @@ impl Protocol {
     }
 }
 
-/// How clients may log in.
+/// A listener's SASL settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sasl {
     /// `sasl.enabled.mechanisms`.
     pub mechanisms: Vec<Mechanism>,
-    /// What is expected of the tokens of OAUTHBEARER.
+    /// The settings for validating OAUTHBEARER tokens.
     pub oauth: OAuth,
-    /// `connections.max.reauth.ms`, by mechanism: after that long a client logs in again.
+    /// `connections.max.reauth.ms` by mechanism: the time after which a client must re-authenticate.
     pub session_max: BTreeMap<Mechanism, Duration>,
 }
 
-/// An identity provider.
+/// The settings of an OAuth identity provider.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OAuth {
-    /// What its tokens have to say.
+    /// The claims that tokens must have.
     pub expected: Expected,
-    /// Where its public keys are.
+    /// The URL of the provider's public keys (JWKS).
     pub keys_url: Option<String>,
     /// The truststore for an `https://` URL; `None` means the system's CAs.
     pub keys_trust: Option<Keystore>,
-    /// How often they are read again.
+    /// The interval between reloads of the keys.
     pub keys_refresh: Duration,
 }
 
-/// A way to log in.
+/// A SASL mechanism.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Mechanism {
-    /// By proving that one knows the password.
+    /// SCRAM: proves knowledge of the password without sending it.
     Scram(Scram),
-    /// By saying it.
+    /// PLAIN: sends the password.
     Plain,
-    /// By a token of an identity provider.
+    /// OAUTHBEARER: sends a token from an identity provider.
     OAuthBearer,
 }
 
 impl Mechanism {
-    /// All that are spoken.
+    /// All supported mechanisms.
     pub const ALL: [Self; 4] = [
         Self::Scram(Scram::Sha256),
         Self::Scram(Scram::Sha512),
@@ -86,14 +86,14 @@ impl Mechanism {
         Self::OAuthBearer,
     ];
 
-    /// The one of that name.
+    /// Parses a mechanism name.
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL
             .into_iter()
             .find(|mechanism| mechanism.name() == name)
     }
 
-    /// Its registered name.
+    /// Returns the mechanism's registered name.
     pub fn name(self) -> &'static str {
         match self {
             Self::Scram(scram) => scram.name(),
@@ -103,33 +103,33 @@ impl Mechanism {
     }
 }
 
-/// A listener's door, the same for all shards.
+/// A listener's TLS and SASL state, shared by all shards.
 #[derive(Debug)]
 pub(crate) struct Entrance {
     /// The listener's name.
     pub(crate) name: String,
     pub(crate) protocol: Protocol,
     tls: Option<Certificates>,
-    /// Its certificate is not that of all listeners.
+    /// Whether the listener overrides the global keystore.
     pub(crate) has_own_keystore: bool,
     pub(crate) sasl: Option<Sasl>,
-    /// Checks tokens, where there may be some.
+    /// The token validator, if OAUTHBEARER is enabled.
     pub(crate) tokens: Option<Arc<Validator>>,
-    /// When the provider's keys were read, or tried to be, and whether they were.
+    /// The time of the last attempt to load the JWKS, and whether it succeeded.
     keys_read: Mutex<Option<(Instant, bool)>>,
     mapping: Mapping,
 }
 
-/// A certificate that can be exchanged.
+/// A TLS configuration that can be reloaded.
 #[derive(Debug)]
 struct Certificates {
     source: ServerTls,
     current: RwLock<Arc<rustls::ServerConfig>>,
-    /// What the files were like that were read last.
+    /// The metadata of the files when they were last loaded.
     stamp: Mutex<Stamp>,
 }
 
-/// Each file with its inode, its length and when it was changed.
+/// Each file's path, inode, length and modification time.
 type Stamp = Vec<(PathBuf, Option<(u64, u64, i64, i64)>)>;
 
 #[expect(
@@ -152,12 +152,12 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Entrance {
-    /// Reads certificates and keys.
+    /// Loads the listener's certificates and keys.
     ///
     /// # Errors
-    /// One sentence.
+    /// A message that names the listener and the invalid setting or file.
     pub(crate) fn new(config: &ListenerConfig) -> Result<Self, String> {
-        let said = |why: String| format!("the listener {}: {why}", config.name);
+        let said = |why: String| format!("listener {}: {why}", config.name);
         let tls = config.tls.as_ref().map(|source| {
             Ok::<_, String>(Certificates {
                 stamp: Mutex::new(stamp(source)),
@@ -179,14 +179,14 @@ impl Entrance {
         })
     }
 
-    /// What the next connection is encrypted with, if it is to be.
+    /// Returns the TLS configuration for new connections, or `None` for plaintext.
     pub(crate) fn tls(&self) -> Option<Arc<rustls::ServerConfig>> {
         let certificates = self.tls.as_ref()?;
         let current = certificates.current.read();
         Some(Arc::clone(&current.unwrap_or_else(PoisonError::into_inner)))
     }
 
-    /// Who shows that certificate; none if no rule has a name for them.
+    /// Maps a client certificate to a principal. Returns `None` if no mapping rule yields a usable name.
     pub(crate) fn owner_of(&self, certificate: &[u8]) -> Option<Principal> {
         let name = tailwater_security::tls::distinguished_name(certificate)?;
         let name = self
@@ -196,15 +196,15 @@ impl Entrance {
         Principal::user(&name)
     }
 
-    /// Whether it has a certificate.
+    /// Returns whether the listener uses TLS.
     pub(crate) fn encrypts(&self) -> bool {
         self.tls.is_some()
     }
 
-    /// The certificates as they would be with that keystore, `ssl.keystore.location`.
+    /// Checks that `file` could be loaded as this listener's `ssl.keystore.location`.
     ///
     /// # Errors
-    /// One sentence, if it is no good.
+    /// The keystore is unreadable or invalid.
     pub(crate) fn try_keystore(&self, file: &str) -> Result<(), String> {
         let Some(certificates) = &self.tls else {
             return Ok(());
@@ -212,12 +212,11 @@ impl Entrance {
         certificates.source.with_keystore(file).load().map(|_| ())
     }
 
-    /// Reads the certificates again if their files have changed, or are others: `file` is the keystore that
-    /// somebody has named since the start. They are for the connections that come from now on. Whether there was
-    /// anything to read.
+    /// Reloads the certificates if their files or paths have changed; this affects only new connections. `file` is the
+    /// keystore configured dynamically since startup, if any. Returns whether they were reloaded.
     ///
     /// # Errors
-    /// One sentence; then those before stay.
+    /// Loading failed. The previous certificates stay in use.
     pub(crate) fn renew(&self, file: Option<&str>) -> Result<bool, String> {
         let Some(certificates) = &self.tls else {
             return Ok(false);
@@ -239,8 +238,8 @@ impl Entrance {
         Ok(true)
     }
 
-    /// Where the keys of the identity provider have to be read again, if they do: their time has come, or a token
-    /// has that none of them has signed.
+    /// Returns the JWKS URL if the keys need reloading: the refresh interval has passed, the last load failed, or a
+    /// token used an unknown key.
     pub(crate) fn keys_due(&self, at: Instant) -> Option<String> {
         let (tokens, sasl) = (self.tokens.as_ref()?, self.sasl.as_ref()?);
         let url = sasl.oauth.keys_url.as_ref()?;
@@ -257,7 +256,7 @@ impl Entrance {
         is_due.then(|| url.clone())
     }
 
-    /// The keys have been read at that moment, or not.
+    /// Records the time and outcome of an attempt to load the JWKS.
     pub(crate) fn keys_tried(&self, at: Instant, were_read: bool) {
         *lock(&self.keys_read) = Some((at, were_read));
     }

@@ -58,7 +58,7 @@ pub(crate) enum Step {
     Failed(AuthFailure),
 }
 
-/// What is known of the latest attempt to authenticate.
+/// The details of the latest authentication attempt.
 #[derive(Debug, Clone)]
 pub(crate) struct Attempt {
     pub(crate) mechanism: &'static str,
@@ -75,7 +75,7 @@ enum Phase {
     Rejected(Mechanism),
 }
 
-/// Where the credential of a SCRAM exchange came from, so that it can be checked again when the proof arrives.
+/// The source of a SCRAM exchange's credential, kept so that it can be checked again when the proof arrives.
 enum CredentialSource {
     User(Account),
     DelegationToken(Box<str>),
@@ -194,12 +194,12 @@ impl Login {
         Ok(())
     }
 
-    /// Handles the next message of the exchange, which must be [under way](Self::is_under_way).
+    /// Handles the next message of the exchange, which must be [in progress](Self::is_under_way).
     pub(crate) async fn step(&self, shard: &Shard, access: &Access, message: &[u8]) -> Step {
         let mechanism = match &*self.phase.borrow() {
             Phase::AwaitingFirstMessage(mechanism) | Phase::Rejected(mechanism) => *mechanism,
             Phase::AwaitingProof(exchange, _) => Mechanism::Scram(exchange.mechanism()),
-            Phase::Complete | Phase::AwaitingHandshake => unreachable!("no exchange is under way"),
+            Phase::Complete | Phase::AwaitingHandshake => unreachable!("no SASL exchange is in progress"),
         };
         // Every path that does not advance the exchange leaves it rejected.
         let step = match (self.phase.replace(Phase::Rejected(mechanism)), mechanism) {

@@ -1,8 +1,8 @@
-//! Who comes in at a listener, and what they may do there.
+//! Encryption, authentication, authorization, quotas and auditing for client connections.
 //!
-//! Owns what a listener asks of its clients ([`Entrance`]), its encryption ([`Tls`]), logins ([`Login`]), the
-//! questions of handlers ([`Authorizer`]), quotas ([`Usage`]), the audit log ([`Audit`]), and what is renewed while
-//! the server runs ([`upkeep`]). The rules themselves are `tailwater_security`'s.
+//! Contains a listener's security settings ([`Entrance`]), TLS ([`Tls`]), SASL ([`Login`]), authorization for handlers
+//! ([`Authorizer`]), quota accounting ([`Usage`]), the audit log ([`Audit`]), and the periodic reloading of
+//! certificates and keys. The rules themselves are in `tailwater_security`.
 
 mod access;
 mod audit;

@@ -1,12 +1,10 @@
-//! The encryption of one connection, between its frames and its socket.
+//! TLS for one connection, between the frame layer and the socket.
 //!
-//! Owns the bytes that are under way between both. Records are decrypted where they were received, and what is
-//! sent is encrypted straight from the answer's own memory, as the one copy of it. The handshake's keys are
-//! proven on other threads: see [`Handshakes`].
+//! Records are decrypted in place. Responses are encrypted directly from their own buffers, which is their only copy.
+//! Handshake cryptography runs on worker threads, limited by [`Handshakes`].
 //!
-//! Held beyond a call: a record that has not come whole (16 KiB), what was decrypted and not asked for (as much),
-//! and what the socket did not take: [`SMALL_STEP_BYTES`], or [`LARGE_STEP_BYTES`] for as many connections as
-//! [`LARGE_STEPS_MAX`].
+//! Buffered between calls: an incomplete record (16 KiB), unread plaintext (as much), and ciphertext that the socket
+//! did not accept: [`SMALL_STEP_BYTES`], or [`LARGE_STEP_BYTES`] for up to [`LARGE_STEPS_MAX`] connections.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -24,50 +22,50 @@ use tailwater_shards::{Stream, aside};
 
 use crate::limits::LOGIN_MAX;
 
-/// What one record holds at most, as plain text.
+/// The maximum plaintext size of a TLS record.
 const RECORD_BYTES: usize = 16 * 1024;
-/// What a record is longer than its text, at most, with what may come before it.
+/// The maximum overhead of a record, including anything that may precede it.
 const RECORD_OVERHEAD: usize = 128;
-/// What is encrypted at once, and may be left when the socket is full.
+/// The bytes encrypted per write, which may stay buffered when the socket is full.
 const SMALL_STEP_BYTES: usize = RECORD_BYTES;
-/// The same for who takes much.
+/// The bytes encrypted per write while the shard is below [`LARGE_STEPS_MAX`].
 const LARGE_STEP_BYTES: usize = 4 * RECORD_BYTES;
-/// Connections of a shard that may have as much left at once: 16 MiB together.
+/// The maximum connections per shard with a large step buffered: 16 MiB in total.
 const LARGE_STEPS_MAX: usize = 256;
-/// Shorter pieces of an answer share a record.
+/// Response pieces shorter than this are combined into one record.
 const PIECE_BYTES_MIN: usize = 4 * 1024;
-/// Handshakes of a shard whose keys are proven at once: the others wait with nothing but their sockets.
+/// The maximum concurrent handshake computations per shard. Other handshakes wait.
 const HANDSHAKES_MAX: u64 = 16;
-/// What a handshake may send us, certificates included.
+/// The maximum bytes that a client may send during the handshake, including certificates.
 const HANDSHAKE_BYTES_MAX: usize = 64 * 1024;
 
-/// The first byte of a connection that speaks TLS: a handshake's message, or an alert.
+/// The valid first bytes of a TLS connection: a handshake record or an alert.
 const FIRST_BYTES: [u8; 2] = [0x16, 0x15];
 
-/// Why nobody came in.
+/// A failed TLS handshake.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HandshakeError {
     #[error(
-        "the peer speaks no TLS: a client that is to speak it needs security.protocol=SSL or SASL_SSL"
+        "plaintext client on a TLS listener; set the client's security.protocol to SSL or SASL_SSL"
     )]
     NoTls,
-    #[error("the peer has gone")]
+    #[error("the client disconnected during the TLS handshake")]
     Gone,
     #[error("{0}")]
     Refused(String),
-    #[error("it has sent more than {HANDSHAKE_BYTES_MAX} bytes and is not done")]
+    #[error("the TLS handshake exceeded {HANDSHAKE_BYTES_MAX} bytes")]
     TooLong,
-    #[error("it has not been done within {LOGIN_MAX:?}")]
+    #[error("the TLS handshake timed out after {LOGIN_MAX:?}")]
     TooSlow,
     #[error("ssl.principal.mapping.rules gives no principal for the client certificate")]
     Nobody,
 }
 
-/// What the TLS connections of a shard share: turns for handshakes, buffers, and how many have a large step.
+/// State shared by a shard's TLS connections: handshake permits, buffers and the count of large steps.
 #[derive(Debug)]
 pub(crate) struct Handshakes {
     turns: Semaphore,
-    /// Where records are received and short pieces gathered, one poll at a time.
+    /// Buffers for receiving records and for combining short pieces, borrowed for one poll at a time.
     scratch: RefCell<Vec<u8>>,
     gathered: RefCell<Vec<u8>>,
     large_steps: Cell<usize>,
@@ -84,7 +82,7 @@ impl Default for Handshakes {
     }
 }
 
-/// See the module.
+/// An established TLS session.
 pub(crate) struct Tls {
     shared: Rc<Handshakes>,
     inner: RefCell<Inner>,
@@ -92,31 +90,31 @@ pub(crate) struct Tls {
 
 struct Inner {
     records: Records,
-    /// What was decrypted and not asked for.
+    /// Plaintext that has not been read yet.
     plain: Bytes,
-    /// What the socket has yet to take.
+    /// Ciphertext that the socket has not accepted yet.
     unsent: Bytes,
-    /// Bytes of answers that are in `unsent`: taken, once the socket has it.
+    /// The plaintext length of `unsent`, reported as written once the socket has accepted all of it.
     promised: usize,
-    /// `unsent` is one of the large ones.
+    /// Whether `unsent` counts towards [`LARGE_STEPS_MAX`].
     has_large_step: bool,
 }
 
-/// The connection as rustls has it, and a record that has not come whole.
+/// The rustls connection and any incomplete record.
 struct Records {
     connection: UnbufferedServerConnection,
     begun: Vec<u8>,
-    /// Messages of TLS itself that have to be sent next.
+    /// TLS protocol messages that must be sent next.
     control: Vec<u8>,
     has_ended: bool,
 }
 
-/// How far the records in hand have brought a connection.
+/// The state of a connection after processing the available records.
 #[derive(Debug, PartialEq, Eq)]
 enum Came {
-    /// More has to be received before anything else can happen.
+    /// More input is needed.
     Nothing,
-    /// It may send.
+    /// Application data can be sent.
     Open,
 }
 
@@ -134,7 +132,8 @@ impl Records {
         })
     }
 
-    /// Takes all whole records off the front of `records`, their text to `text`: how many bytes are used up.
+    /// Processes all complete records at the start of `records`, appending their plaintext to `text`. Returns the bytes
+    /// consumed and the resulting state.
     fn take(
         &mut self,
         records: &mut [u8],
@@ -183,7 +182,7 @@ impl Records {
                     None
                 }
                 Ok(ConnectionState::TransmitTlsData(data)) => {
-                    // They leave before anything else does.
+                    // Control messages are sent before any application data.
                     data.done();
                     None
                 }
@@ -205,7 +204,7 @@ impl Records {
         }
     }
 
-    /// As [`Records::take`], of what has come: what is left of it waits for the rest.
+    /// Processes newly received bytes like [`Records::take`], and buffers a trailing incomplete record.
     fn came(&mut self, came: &mut [u8], text: &mut Vec<u8>) -> Result<Came, rustls::Error> {
         if self.begun.is_empty() {
             let (used, outcome) = self.take(came, text);
@@ -223,7 +222,7 @@ impl Records {
         outcome
     }
 
-    /// Encrypts up to `step` bytes of `pieces`: how many, and what to send.
+    /// Encrypts up to `step` bytes of `pieces`. Returns the plaintext length consumed and the bytes to send.
     fn encrypt(
         &mut self,
         pieces: &[impl Deref<Target = [u8]>],
@@ -234,7 +233,7 @@ impl Records {
         let total: usize = pieces.iter().map(|piece| piece.len()).sum();
         let total = total.min(step);
         let mut begun = std::mem::take(&mut self.begun);
-        // Whatever TLS itself has to say goes first.
+        // Pending TLS protocol messages go first.
         let (used, ready) = self.take(&mut begun, text);
         begun.drain(..used);
         let mut out = std::mem::take(&mut self.control);
@@ -286,21 +285,21 @@ impl Records {
     }
 }
 
-/// A server's side of a connection, for the fuzz targets alone.
+/// The server side of a TLS connection, for fuzz targets only.
 #[cfg(feature = "fuzzing")]
 pub struct TlsRecords(Records);
 
 #[cfg(feature = "fuzzing")]
 impl TlsRecords {
-    /// Of a connection that has just come in.
+    /// Creates the state of a new connection.
     pub fn new(config: Arc<rustls::ServerConfig>) -> Self {
-        Self(Records::new(config).expect("the configuration is good"))
+        Self(Records::new(config).expect("the TLS configuration is valid"))
     }
 
-    /// Takes what has come: its text is added to `text`, and what to answer is returned.
+    /// Processes received bytes, appends their plaintext to `text`, and returns the bytes to send back.
     ///
     /// # Errors
-    /// The connection ends.
+    /// A TLS error, which ends the connection.
     pub fn came(&mut self, came: &mut [u8], text: &mut Vec<u8>) -> Result<Vec<u8>, rustls::Error> {
         self.0.came(came, text)?;
         Ok(std::mem::take(&mut self.0.control))
@@ -308,7 +307,7 @@ impl TlsRecords {
 }
 
 impl Tls {
-    /// Shakes hands with whoever has connected.
+    /// Performs the server side of the TLS handshake.
     pub(crate) async fn accept(
         stream: &Stream,
         config: Arc<rustls::ServerConfig>,
@@ -345,7 +344,7 @@ impl Tls {
                 aside(move || {
                     let outcome = records.came(&mut came, &mut text);
                     if outcome.is_err() {
-                        // The alert that says why.
+                        // Queue the alert that reports the error to the client.
                         let _told = records.take(&mut [], &mut text);
                     }
                     (records, text, outcome)
@@ -373,7 +372,7 @@ impl Tls {
         })
     }
 
-    /// The certificate that the peer has shown.
+    /// Returns the client's certificate, if it presented one.
     pub(crate) fn peer_certificate(&self) -> Option<CertificateDer<'static>> {
         let inner = self.inner.borrow();
         let shown = inner.records.connection.peer_certificates()?;
@@ -417,7 +416,7 @@ impl Tls {
             if let Err(error) = outcome {
                 return Poll::Ready(Err(broken(&error)));
             }
-            // A changed key is answered even if we have nothing to say.
+            // Respond to a key update even if there is no application data to send.
             if !inner.records.control.is_empty() && inner.unsent.is_empty() {
                 inner.unsent = Bytes::from(std::mem::take(&mut inner.records.control));
                 let _sent = self.poll_flush(inner, stream, cx);
@@ -425,8 +424,8 @@ impl Tls {
         }
     }
 
-    /// Sends some of `pieces`, or waits for room: how many of their bytes the socket has. While it waits they are
-    /// encrypted already, so the next call has to bring the same bytes.
+    /// Writes some of `pieces` and returns the number of their bytes that the socket accepted. After a pending result
+    /// the bytes are already encrypted, so the next call must pass the same ones.
     pub(crate) fn poll_write(
         &self,
         stream: &Stream,
@@ -494,13 +493,13 @@ impl Tls {
             });
         }
         if inner.unsent.is_empty() {
-            // Its memory is free.
+            // Free the buffer.
             inner.unsent = Bytes::new();
         }
         polled
     }
 
-    /// Bytes that the socket has yet to take.
+    /// Returns the ciphertext bytes that the socket has not accepted yet.
     pub(crate) fn unsent_bytes(&self) -> usize {
         self.inner.borrow().unsent.len()
     }

@@ -1,5 +1,5 @@
-//! What security needs while the server runs: certificates that are exchanged, the keys of identity providers, and
-//! delegation tokens whose time is up. Runs on shard 0; what reads files or asks others is done aside.
+//! Background security tasks: reloading certificates and JWKS keys, and deleting expired delegation tokens. Runs on
+//! shard 0, with file and network I/O on worker threads.
 
 use std::sync::Arc;
 
@@ -14,29 +14,29 @@ use crate::error::StartError;
 use crate::limits::UPKEEP_INTERVAL;
 use crate::shard::Shard;
 
-/// Kafka's key of the file with a listener's certificate.
+/// The Kafka config key for a listener's keystore file.
 const KEYSTORE: &str = "ssl.keystore.location";
 
-/// A user who is there from the first start on.
+/// A user that is created at first startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FirstUser {
-    /// The name.
+    /// The user name.
     pub name: String,
-    /// Hashed into a credential at the first start, and not kept.
+    /// The password. It is hashed into SCRAM credentials at first startup, and not stored.
     pub password: Secret,
 }
 
-/// Gives the first user a credential, unless there is one of that name.
+/// Creates the first user's SCRAM credentials, unless the user already exists.
 ///
 /// # Errors
-/// The name or the password is no good, or the log cannot be written.
+/// The name or password is invalid, or the metadata log cannot be written.
 pub(crate) async fn let_in_first(broker: &Broker, user: &FirstUser) -> Result<(), StartError> {
     let name: Arc<str> = Arc::from(&*user.name);
     let image = broker.image();
     if image.security().mechanisms_of(&name).next().is_some() {
         return Ok(());
     }
-    let refuse = |why: String| StartError::Config(format!("the first user, {name}: {why}"));
+    let refuse = |why: String| StartError::Config(format!("cannot create the first user {name}: {why}"));
     for scram in Scram::ALL {
         let salt = random_bytes::<24>().to_vec();
         let password = user.password.clone();
@@ -51,7 +51,7 @@ pub(crate) async fn let_in_first(broker: &Broker, user: &FirstUser) -> Result<()
             salted: salted.await,
             salt,
         };
-        // As in Kafka, a request changes a user once.
+        // One call per mechanism: as in Kafka, a request may alter a user only once.
         let altered = broker.alter_credentials(Vec::new(), vec![upsertion]).await;
         for (_, outcome) in altered.map_err(|error| refuse(error.to_string()))? {
             outcome.map_err(|refused| refuse(refused.to_string()))?;
@@ -60,13 +60,13 @@ pub(crate) async fn let_in_first(broker: &Broker, user: &FirstUser) -> Result<()
     Ok(())
 }
 
-/// How the settings of a listener begin.
+/// Returns the prefix of a listener's config keys.
 fn prefix(entrance: &Entrance) -> String {
     format!("listener.name.{}.", entrance.name.to_lowercase())
 }
 
-/// Reads the certificates of all listeners that have changed, from the next connection on. What cannot be read
-/// leaves what was there before, and is told once.
+/// Reloads changed certificates of all listeners, for new connections. On failure the previous certificate stays in
+/// use, and the error is logged once.
 pub(crate) async fn renew_certificates(broker: &Broker, entrances: &[Arc<Entrance>]) {
     for entrance in entrances.iter().filter(|entrance| entrance.encrypts()) {
         let image = broker.image();
@@ -86,15 +86,15 @@ pub(crate) async fn renew_certificates(broker: &Broker, entrances: &[Arc<Entranc
         let name = &*entrance.name;
         match apart(move || renewing.renew(file.as_deref())).await {
             Ok(false) => {}
-            Ok(true) => tracing::warn!(listener = name, "the certificate was exchanged"),
+            Ok(true) => tracing::warn!(listener = name, "TLS certificate reloaded"),
             Err(why) => {
-                tracing::error!(listener = name, "the certificate stays what it was: {why}");
+                tracing::error!(listener = name, error = %why, "failed to reload the TLS certificate; keeping the previous one");
             }
         }
     }
 }
 
-/// Reads the keys of identity providers where they are due. A provider takes its time.
+/// Reloads the JWKS of each listener for which it is due. May wait for a slow identity provider.
 pub(crate) async fn renew_keys(entrances: &[Arc<Entrance>]) {
     for entrance in entrances {
         let (Some(url), Some(tokens)) = (entrance.keys_due(now()), entrance.tokens.clone()) else {
@@ -118,10 +118,10 @@ pub(crate) async fn renew_keys(entrances: &[Arc<Entrance>]) {
     }
 }
 
-/// Checks keystores that somebody wants to be used from now on.
+/// Validates the keystores named in a dynamic config change.
 ///
 /// # Errors
-/// One is no good.
+/// A keystore cannot be loaded.
 pub(crate) async fn check(
     shard: &Shard,
     settings: Vec<(&String, &Option<String>)>,
@@ -142,7 +142,7 @@ pub(crate) async fn check(
     Ok(())
 }
 
-/// Looks after everything, for ever.
+/// Periodically reloads certificates and keys and deletes expired tokens. Never returns.
 pub(crate) async fn keep_up(broker: Broker, entrances: Vec<Arc<Entrance>>) {
     let mut swept = now();
     loop {
@@ -166,6 +166,6 @@ async fn sweep(broker: &Broker, swept: &mut Instant) {
     if tokens.any(|token| token.has_expired(at))
         && let Err(error) = broker.sweep_tokens(at).await
     {
-        tracing::warn!("delegation tokens whose time is up are still there: {error}");
+        tracing::warn!(%error, "failed to delete expired delegation tokens");
     }
 }

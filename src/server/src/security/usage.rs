@@ -1,7 +1,7 @@
-//! What a connection uses of its user's quotas, and for how long it is held up for that (KIP-13, KIP-124, KIP-599).
+//! Client quota accounting and throttling for one connection (KIP-13, KIP-124, KIP-599).
 //!
-//! As in Kafka the answer goes out at once and says how long its client is to wait; for that long nothing more of
-//! the connection is begun, whether the client waits or not.
+//! As in Kafka, the response is sent immediately with the throttle time. The connection is then muted for that long,
+//! whether or not the client backs off.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -16,21 +16,21 @@ use crate::limits::REQUEST_QUOTA_WAIT_MAX;
 use crate::router::RequestContext;
 use crate::shard::Shard;
 
-/// A quota that holds, and its rate a second.
+/// A quota's token bucket and its rate per second.
 type Quota = (Arc<Bucket>, f64);
 
-/// Of one connection.
+/// The quota state of one connection.
 #[derive(Default)]
 pub(crate) struct Usage {
-    /// The state of the quotas, and the client's name, that `quotas` was looked up for.
+    /// The access version and client ID for which `quotas` was looked up.
     looked_up: RefCell<Option<(u64, Option<Arc<str>>)>>,
     quotas: RefCell<[Option<Quota>; QuotaKey::ALL.len()]>,
-    /// How long the next answer holds its client up.
+    /// The throttle time for the next response.
     wait: Cell<Duration>,
 }
 
 impl Usage {
-    /// Somebody else has these quotas from now on.
+    /// Invalidates the cached quotas after the principal changes.
     pub(crate) fn forget(&self) {
         self.looked_up.replace(None);
     }
@@ -70,8 +70,8 @@ impl Usage {
 }
 
 impl RequestContext {
-    /// Counts partitions that are made or taken away. False if that is refused, as the quota is used up: clients
-    /// that do not know of that yet are held up instead.
+    /// Charges created or deleted partitions to the mutation quota. Returns `false` if the quota is exhausted and the
+    /// request must be rejected. Request versions without that error are throttled instead.
     pub(crate) fn may_mutate(&self, shard: &Shard, partitions: usize) -> bool {
         let image = shard.broker.image();
         if image.security().quotas.is_empty() {
@@ -96,8 +96,8 @@ impl RequestContext {
         true
     }
 
-    /// Counts what the request has used: its time, and the bytes of records that it brought or gets. Holds its
-    /// client up from now on, if it has to be; what the answer says of that, in ms.
+    /// Charges the request's CPU time and its produced or fetched bytes to the quotas, and mutes the connection if one
+    /// is exceeded. Returns `throttle_time_ms`.
     pub(crate) fn hold_up(&self, shard: &Shard, bytes: Option<(QuotaKey, usize)>) -> i32 {
         if !shard.broker.has_quotas() {
             return 0;
@@ -111,7 +111,7 @@ impl RequestContext {
             usage.waits(bucket.take(bytes as f64, rate, window, now().as_nanos()));
         }
         let control = &self.session.control;
-        // Looked up for each request: whoever has such a quota is timed from then on.
+        // Look this quota up on every request, because the lookup enables timing for clients that have one.
         if let Some((bucket, rate)) = usage.quota(&image, self, shard, QuotaKey::Request) {
             let spent = control.spent.take().as_secs_f64() * 100.0;
             let window = image.settings().quota_window;

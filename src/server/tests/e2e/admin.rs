@@ -1,4 +1,4 @@
-//! Topics, configurations and what the broker says of itself.
+//! Tests of topic administration, configs and broker metadata.
 
 use kafka_protocol::messages::create_partitions_request::CreatePartitionsTopic;
 use kafka_protocol::messages::delete_topics_request::DeleteTopicState;
@@ -342,7 +342,7 @@ fn no_more_configurations_are_described_than_one_reply_may_hold() {
         };
         let few = client.call(4, &describe(100)).await;
         assert!(few.results.iter().all(|result| result.error_code == 0));
-        // 10 KB that ask for 30 MB.
+        // A 10 KB request that asks for 30 MB of configs.
         let many = client.call(4, &describe(2_000)).await;
         assert_eq!(many.results.len(), 2_000);
         let described = many.results.iter().take_while(|r| r.error_code == 0);

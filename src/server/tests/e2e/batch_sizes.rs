@@ -1,4 +1,4 @@
-//! A batch has to fit one file of the write-ahead log: what is set and what holds.
+//! Tests of configured and effective batch size limits: a batch must fit in one WAL file.
 
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_protocol::messages::incremental_alter_configs_request::{
@@ -32,7 +32,7 @@ async fn create_for(client: &Client, topic: &str, bytes: usize) -> (i16, String)
     (created.error_code, said.to_string())
 }
 
-/// The error of a produce of one batch of that many bytes.
+/// Produces one batch of exactly `bytes` bytes and returns the error code.
 async fn produce_bytes(client: &Client, topic: &str, bytes: usize) -> i16 {
     let overhead = batch(&[&vec![0; bytes - 100]]).len() - (bytes - 100);
     let records = batch(&[&vec![0; bytes - overhead]]);
@@ -94,7 +94,7 @@ fn a_static_batch_size_limit_is_clamped_and_reported_at_startup() {
     config.broker.extend([pair]);
     let (simulation, _) = Cluster::start(1, with_wal(64)).stop();
     let mut cluster = Cluster::boot(simulation, config);
-    let report = cluster.wait_for_start().expect("it starts").recovery;
+    let report = cluster.wait_for_start().expect("the server starts").recovery;
     for word in ["message.max.bytes", "8372224", "--wal-size"] {
         assert!(report.contains(word), "{word} is missing in: {report}");
     }
@@ -108,7 +108,7 @@ fn a_smaller_log_serves_topics_that_were_allowed_larger_batches_and_says_so() {
     });
     let (simulation, _) = cluster.stop();
     let mut cluster = Cluster::boot(simulation, with_wal(32));
-    let said = cluster.wait_for_start().expect("it starts").recovery;
+    let said = cluster.wait_for_start().expect("the server starts").recovery;
     for word in ["max.message.bytes of topic t", "3575808", "--wal-size"] {
         assert!(said.contains(word), "{word} is missing in: {said}");
     }
@@ -117,12 +117,12 @@ fn a_smaller_log_serves_topics_that_were_allowed_larger_batches_and_says_so() {
         let error = produce_bytes(&client, "t", SMALL + 1).await;
         assert_eq!(error, MESSAGE_TOO_LARGE);
         assert_eq!(produce_bytes(&client, "t", SMALL).await, 0);
-        // What is not about it can be changed.
+        // Unrelated configs can still be changed.
         assert_eq!(alter(&client, 2, "t", "retention.ms", "5000").await, 0);
     });
     let (simulation, _) = cluster.stop();
     let mut cluster = Cluster::boot(simulation, with_wal(64));
-    let said = cluster.wait_for_start().expect("it starts").recovery;
+    let said = cluster.wait_for_start().expect("the server starts").recovery;
     assert!(!said.contains("max.message.bytes"), "{said}");
     cluster.client(|client| async move {
         assert_eq!(told(&client, "t").await, LARGE.to_string());

@@ -1,4 +1,4 @@
-//! A client that speaks Kafka's protocol, one connection.
+//! A minimal Kafka protocol client with a single connection.
 
 use std::cell::Cell;
 use std::net::SocketAddr;
@@ -18,17 +18,17 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// Connects.
+    /// Connects to the bootstrap port.
     pub(crate) async fn connect() -> Self {
         Self::try_connect().await.expect("the server listens")
     }
 
-    /// Connects to a server that may have gone.
+    /// Connects to the bootstrap port. Returns `None` if the server is down.
     pub(crate) async fn try_connect() -> Option<Self> {
         Self::try_connect_to(addr().port()).await
     }
 
-    /// Connects to a port that need not be the bootstrap port.
+    /// Connects to the given port.
     pub(crate) async fn connect_to(port: u16) -> Self {
         let client = Self::try_connect_to(port).await;
         client.expect("the server listens there")
@@ -51,13 +51,13 @@ impl Client {
         id
     }
 
-    /// Sends bytes as they are.
+    /// Sends raw bytes.
     pub(crate) async fn send_raw(&self, bytes: &[u8]) {
         let bytes = Bytes::copy_from_slice(bytes);
         self.stream
             .write_vectored_all(&[bytes])
             .await
-            .expect("the server takes it");
+            .expect("the write succeeds");
     }
 
     /// Sends bytes to a server that may have closed the connection.
@@ -68,30 +68,30 @@ impl Client {
             .is_ok()
     }
 
-    /// Reads the next answer; it must be of request `id`.
+    /// Reads the next response, which must have correlation ID `id`.
     pub(crate) async fn receive<R: Request>(&self, version: i16, id: i32) -> R::Response {
-        let mut frame = self.frame().await.expect("an answer, not the end");
+        let mut frame = self.frame().await.expect("a response arrives before the connection closes");
         let header =
             ResponseHeader::decode(&mut frame, R::Response::header_version(version)).unwrap();
         assert_eq!(
             header.correlation_id, id,
-            "answers come in the order of requests"
+            "responses arrive in request order"
         );
         let response = R::Response::decode(&mut frame, version).unwrap();
         assert!(
             !frame.has_remaining(),
-            "an answer ends where its frame does"
+            "the frame has no trailing bytes"
         );
         response
     }
 
-    /// Sends a request and waits for its answer.
+    /// Sends a request and waits for its response.
     pub(crate) async fn call<R: Request>(&self, version: i16, request: &R) -> R::Response {
         let id = self.send(version, request).await;
         self.receive::<R>(version, id).await
     }
 
-    /// The next frame, or `None` when the connection has ended.
+    /// Reads the next frame. Returns `None` if the connection has closed.
     pub(crate) async fn frame(&self) -> Option<Bytes> {
         let length = self.exactly(4).await?.get_i32();
         self.exactly(usize::try_from(length).unwrap()).await
@@ -115,7 +115,7 @@ impl Client {
         true
     }
 
-    /// Ends both directions.
+    /// Shuts down both directions of the connection.
     pub(crate) fn close(&self) {
         self.stream.shutdown().unwrap();
     }
@@ -133,8 +133,8 @@ impl Client {
     }
 }
 
-/// A request as it goes to the socket.
+/// Encodes a request frame.
 pub(crate) fn encode<R: Request>(version: i16, id: i32, request: &R) -> Bytes {
     let client_id = StrBytes::from_static_str("test");
-    frame_of(version, id, &client_id, request).expect("the version carries it")
+    frame_of(version, id, &client_id, request).expect("the request is valid in this version")
 }

@@ -14,12 +14,12 @@ use tailwater_shards::sim::{Process, Simulation};
 
 use crate::client::Client;
 
-/// Where the server listens.
+/// Returns the server's bootstrap address.
 pub(crate) fn addr() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], 9092))
 }
 
-/// A configuration for a small server of that many shards.
+/// Returns the configuration of a small server with `shards` shards.
 pub(crate) fn config(shards: usize) -> ServerConfig {
     ServerConfig {
         listeners: vec![tailwater_server::ListenerConfig::plaintext(addr())],
@@ -57,14 +57,14 @@ impl Cluster {
         Self::start_on(Simulation::new(seed), config)
     }
 
-    /// Starts a server on a machine that may have seen one before.
+    /// Starts a server in an existing simulation, keeping its disk contents.
     pub(crate) fn start_on(simulation: Simulation, config: ServerConfig) -> Self {
         let mut cluster = Self::boot(simulation, config);
-        cluster.wait_for_start().expect("it starts");
+        cluster.wait_for_start().expect("the server starts");
         cluster
     }
 
-    /// Boots, whatever comes of it.
+    /// Boots a server without waiting for startup to succeed.
     pub(crate) fn boot(mut simulation: Simulation, config: ServerConfig) -> Self {
         let shards = u16::try_from(config.cpus.len()).unwrap();
         let (program, started) = Program::new(config).unwrap();
@@ -78,18 +78,18 @@ impl Cluster {
         }
     }
 
-    /// Runs until the start's outcome is known.
+    /// Runs the simulation until startup succeeds or fails.
     pub(crate) fn wait_for_start(&mut self) -> Result<StartInfo, StartError> {
         loop {
             match self.started.try_recv() {
                 Ok(outcome) => return outcome,
                 Err(TryRecvError::Empty) => self.simulation.run_for(Duration::from_millis(1)),
-                Err(TryRecvError::Disconnected) => panic!("the server ended without a word"),
+                Err(TryRecvError::Disconnected) => panic!("the server exited without a startup result"),
             }
         }
     }
 
-    /// Runs a client to its end.
+    /// Runs a client to completion.
     pub(crate) fn client<T: 'static, F: Future<Output = T> + 'static>(
         &mut self,
         body: impl FnOnce(Client) -> F + 'static,
@@ -100,12 +100,12 @@ impl Cluster {
         self.simulation.run_until_done(&task)
     }
 
-    /// A handle that stops the server.
+    /// Returns the server's shutdown handle.
     pub(crate) fn shutdown(&self) -> Shutdown {
         self.shutdown.clone()
     }
 
-    /// Stops the server in an orderly way and says how long it took, in virtual time.
+    /// Shuts the server down gracefully. Returns the simulation and the simulated time that shutdown took.
     pub(crate) fn stop(mut self) -> (Simulation, Duration) {
         let before = self.simulation.now();
         self.shutdown.trigger();
@@ -114,12 +114,12 @@ impl Cluster {
         (self.simulation, took)
     }
 
-    /// Ends the server as kill -9 does.
+    /// Kills the server, like `kill -9`.
     pub(crate) fn kill(mut self) -> Simulation {
         self.simulation.kill(self.process);
         self.simulation
     }
 }
 
-/// Something that tasks of one simulation write and read.
+/// Mutable state shared between the tasks of one simulation.
 pub(crate) type Cell<T> = Rc<RefCell<T>>;

@@ -1,4 +1,4 @@
-//! Groups over the wire, at every version.
+//! Tests of the group APIs at every protocol version.
 
 use std::time::Duration;
 
@@ -42,7 +42,7 @@ fn group(name: &str) -> GroupId {
     GroupId(text(name))
 }
 
-/// A server whose groups are on few partitions.
+/// Returns a configuration with a small offsets topic.
 fn groups_config(shards: usize) -> ServerConfig {
     let mut config = config(shards);
     let partitions = ("offsets.topic.num.partitions".to_owned(), "4".to_owned());
@@ -149,7 +149,7 @@ async fn commit(
     assert_eq!(
         codes.collect::<Vec<_>>(),
         [0, 3],
-        "partition 7 is not there"
+        "partition 7 does not exist"
     );
 }
 
@@ -317,7 +317,7 @@ fn a_join_that_waits_is_not_idle_and_ends_with_its_connection() {
     });
 }
 
-/// A join of the new protocol, but for member and subscription.
+/// Returns a KIP-848 join request without a member ID or subscription.
 fn consumer_joining() -> ConsumerGroupHeartbeatRequest {
     ConsumerGroupHeartbeatRequest::default()
         .with_group_id(group("g"))
@@ -337,7 +337,7 @@ fn a_group_of_the_new_protocol_is_served_at_every_version() {
             .with_subscribed_topic_names(Some(vec![name("t")]));
         let first = client.call(0, &named).await;
         assert_eq!((first.error_code, first.member_epoch), (0, 1));
-        let assigned = first.assignment.expect("a join is told what it has");
+        let assigned = first.assignment.expect("a join response includes the assignment");
         let topic = assigned.topic_partitions[0].topic_id;
         assert_eq!(assigned.topic_partitions[0].partitions, [0, 1]);
         let matched = joining
@@ -358,7 +358,7 @@ fn a_group_of_the_new_protocol_is_served_at_every_version() {
         };
         let id = first.member_id.expect("an id was chosen");
         let told = client.call(1, &beat(&id, 1, None)).await;
-        let kept = told.assignment.expect("less").topic_partitions[0]
+        let kept = told.assignment.expect("a reduced assignment").topic_partitions[0]
             .partitions
             .clone();
         let done = client.call(1, &beat(&id, 1, Some(kept))).await;
@@ -366,7 +366,7 @@ fn a_group_of_the_new_protocol_is_served_at_every_version() {
         assert!(done.assignment.is_none());
         let got = client.call(1, &beat(&text("second"), 2, None)).await;
         assert_eq!(
-            got.assignment.expect("more").topic_partitions[0]
+            got.assignment.expect("an extended assignment").topic_partitions[0]
                 .partitions
                 .len(),
             1
@@ -398,7 +398,7 @@ fn what_a_member_of_the_new_protocol_may_not_is_refused_with_kafkas_codes() {
             .clone()
             .with_subscribed_topic_names(Some(vec![name("t")]));
         assert_eq!(client.call(1, &named).await.member_epoch, 1);
-        // It commits in a version that knows member epochs, or not at all.
+        // A member must commit with a version that supports member epochs.
         for (version, code) in [(8, 35), (9, 0)] {
             let partition = OffsetCommitRequestPartition::default().with_committed_offset(4);
             let topic = OffsetCommitRequestTopic::default()

@@ -1,5 +1,4 @@
-//! Bytes that no client would send: the connection ends or Kafka's error comes, and the server
-//! goes on.
+//! Tests of malformed input: the server closes the connection or returns Kafka's error, and keeps serving.
 
 use std::time::Duration;
 
@@ -14,7 +13,7 @@ use crate::client::{Client, encode};
 use crate::cluster::{Cluster, config};
 use crate::requests::*;
 
-/// A frame with a header of these, and `body`.
+/// Builds a request frame from the header fields and `body`.
 fn frame(api_key: i16, version: i16, body: &[u8]) -> Vec<u8> {
     let mut frame = BytesMut::new();
     frame.put_i32(i32::try_from(10 + body.len()).unwrap());
@@ -26,7 +25,7 @@ fn frame(api_key: i16, version: i16, body: &[u8]) -> Vec<u8> {
     frame.to_vec()
 }
 
-/// Sends `bytes` on a connection of its own and returns the answer, if one comes.
+/// Sends `bytes` on a new connection and returns the response, if any.
 fn answer_to(cluster: &mut Cluster, bytes: Vec<u8>) -> Option<bytes::Bytes> {
     cluster.client(move |client| async move {
         client.send_raw(&bytes).await;
@@ -47,10 +46,10 @@ fn what_no_kafka_would_answer_ends_the_connection() {
     let metadata = 3;
     for (bytes, what) in [
         (vec![0xff; 4], "a negative length"),
-        (vec![0; 4], "a length of nothing"),
+        (vec![0; 4], "a zero length"),
         (
             0x7fff_ffff_i32.to_be_bytes().to_vec(),
-            "a length beyond all bounds",
+            "a length above the limit",
         ),
         (b"GET / HTTP/1.1\r\n\r\n".to_vec(), "another protocol"),
         (vec![0, 0, 0, 2, 0, 18], "half a header"),
@@ -68,10 +67,10 @@ fn what_no_kafka_would_answer_ends_the_connection() {
         ),
         (
             frame(metadata, 0, &[0xff, 0xff, 0xff, 0xff]),
-            "null where there is none",
+            "null in a non-nullable field",
         ),
         (frame(18, 3, &[0, 2]), "a string longer than the frame"),
-        (frame(11, 0, &[]), "a group API, which is not served"),
+        (frame(11, 0, &[]), "a JoinGroup request without a body"),
     ] {
         assert_eq!(answer_to(&mut cluster, bytes), None, "{what}");
         still_serves(&mut cluster);
@@ -93,7 +92,7 @@ fn every_truncation_of_a_produce_ends_the_connection_or_gets_an_error() {
         let found = client.call(LIST_OFFSETS, &list_offsets("t", 0, -1)).await;
         assert_eq!(
             found.topics[0].partitions[0].offset, 0,
-            "nothing of it was appended"
+            "no truncated request was appended"
         );
     });
 }
@@ -103,7 +102,7 @@ fn an_unknown_version_of_api_versions_is_answered_in_version_0() {
     let mut cluster = Cluster::start(3, config(1));
     for version in [-1, 5, 99] {
         let body: &[u8] = if version < 0 { &[] } else { &[0, 1, 1, 0] };
-        let answer = answer_to(&mut cluster, frame(18, version, body)).expect("an answer");
+        let answer = answer_to(&mut cluster, frame(18, version, body)).expect("a response");
         assert_eq!(
             answer[..],
             [0, 0, 0, 7, 0, 35, 0, 0, 0, 1, 0, 18, 0, 0, 0, 4],
@@ -156,7 +155,7 @@ fn small() -> ServerConfig {
     }
 }
 
-/// How long a request of 3 MiB takes, whatever its answer.
+/// Measures the latency of a 3 MiB request, ignoring its result.
 async fn large_request() -> Duration {
     let (client, before) = (Client::connect().await, now());
     let too_large = Bytes::from(vec![0; 3 << 20]);
@@ -190,7 +189,7 @@ fn a_join_that_waits_holds_no_memory_that_other_frames_want() {
         assert!(large_request().await < Duration::from_secs(1));
         let before = now();
         let joined = client.receive::<JoinGroupRequest>(3, id).await;
-        assert!(now() - before > Duration::from_secs(1), "it waited");
+        assert!(now() - before > Duration::from_secs(1), "the join was still waiting");
         assert_eq!(joined.error_code, 0);
     });
 }
@@ -204,9 +203,9 @@ fn a_fetch_that_waits_holds_no_memory_that_other_frames_want() {
         client.call(FETCH, &fetch("t", 0, 0, 1, 5_000)).await;
         assert!(
             now() - before >= Duration::from_secs(5),
-            "a small one waits"
+            "a small fetch waits"
         );
-        // The same partition very often: the last time counts.
+        // Repeat the same partition many times; the last entry wins.
         let mut large = fetch("t", 0, 0, 1, 60_000);
         let wanted = large.topics[0].partitions[0].clone();
         large.topics[0].partitions = vec![wanted; 15_000];
@@ -219,7 +218,7 @@ fn a_fetch_that_waits_holds_no_memory_that_other_frames_want() {
             .await;
         assert!(
             now() - before < Duration::from_secs(1),
-            "no room to wait in"
+            "a fetch too large for the long-poll pool returns immediately"
         );
     });
 }
@@ -228,6 +227,6 @@ fn a_fetch_that_waits_holds_no_memory_that_other_frames_want() {
 fn a_client_whose_name_is_no_utf8_is_answered() {
     let mut cluster = Cluster::start(1, config(1));
     let api_versions = b"\0\0\0\x0c\0\x12\0\0\0\0\0\x07\0\x02\xff\xfe";
-    let answer = answer_to(&mut cluster, api_versions.to_vec()).expect("an answer");
+    let answer = answer_to(&mut cluster, api_versions.to_vec()).expect("a response");
     assert_eq!(answer[..6], [0, 0, 0, 7, 0, 0]);
 }

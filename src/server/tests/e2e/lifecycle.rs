@@ -1,4 +1,4 @@
-//! Starts, stops and what survives them.
+//! Tests of startup, shutdown and durability across restarts.
 
 use std::time::Duration;
 
@@ -71,7 +71,7 @@ fn a_stop_answers_what_is_in_flight_and_takes_less_than_a_second() {
             let first = client.receive::<ProduceRequest>(PRODUCE, ids[0]).await;
             assert_eq!(first.responses[0].partition_responses[0].error_code, 0);
             shutdown.trigger();
-            // Whatever was begun is answered; then the connection ends.
+            // Requests in flight get responses, then the connection closes.
             while client.frame().await.is_some() {
                 *counted.borrow_mut() += 1;
             }
@@ -83,7 +83,7 @@ fn a_stop_answers_what_is_in_flight_and_takes_less_than_a_second() {
         let mut cluster = Cluster::start_on(simulation, config(2));
         assert!(
             count_of(&mut cluster, 0) > answered as usize,
-            "what was answered is there"
+            "acknowledged records survive"
         );
     }
 }
@@ -159,13 +159,13 @@ fn the_cluster_id_stays() {
     assert_eq!(read(&mut Cluster::start_on(simulation, config(2))), first);
 }
 
-/// The trace of a server that is started, used from two sides, killed and started again.
+/// Returns the trace hash of a run with a producer and a consumer, a kill and a restart.
 fn trace_of(seed: u64) -> u64 {
     let mut cluster = Cluster::start(seed, config(3));
     cluster.client(|client| async move { create_topic(&client, "t", 2).await });
     produce_some(&mut cluster, 20);
     cluster.simulation.spawn("consumer", async move {
-        // Until the server is killed, which may be at once.
+        // Fetch until the server is killed, which may happen immediately.
         let Some(client) = crate::client::Client::try_connect().await else {
             return;
         };

@@ -1,4 +1,4 @@
-//! Bounds on connections.
+//! Tests of connection limits.
 
 use std::time::Duration;
 

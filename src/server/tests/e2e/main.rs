@@ -1,5 +1,4 @@
-//! The whole server under simulation: its own listener, connections, broker and storage, and
-//! clients that speak Kafka's protocol over the simulated network.
+//! End-to-end tests under simulation: the full server, with Kafka protocol clients on the simulated network.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs)]
 
 mod admin;

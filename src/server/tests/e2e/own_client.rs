@@ -1,5 +1,5 @@
-//! Our own client, on a simulated shard against the simulated server: what takes minutes is over at once, and a
-//! broker can be killed in the middle.
+//! Tests of `tailwater_client` against the simulated server, where timeouts pass instantly and the broker can be killed
+//! at any point.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,7 @@ async fn connect() -> Client<OnShard> {
         port: addr().port(),
     };
     let config = Config::new(vec![bootstrap]);
-    Client::connect(OnShard, config).await.expect("it serves")
+    Client::connect(OnShard, config).await.expect("the client connects")
 }
 
 async fn create(name: &str, partitions: i32) -> Arc<str> {
@@ -46,9 +46,9 @@ async fn write(topic: &Arc<str>, partition: i32, numbers: std::ops::Range<usize>
     let mut producer = Producer::new(connect().await, ProducerConfig::default());
     for number in numbers {
         let sent = producer.send(topic, Some(partition), &record(number)).await;
-        sent.expect("it is written");
+        sent.expect("the produce succeeds");
     }
-    producer.flush().await.expect("it is written");
+    producer.flush().await.expect("the produce succeeds");
 }
 
 fn numbers(fetched: &[Fetched]) -> Vec<usize> {
@@ -69,8 +69,8 @@ fn a_producer_outlives_its_broker_and_writes_nothing_twice() {
         for number in 0..RECORDS {
             let (record, partition) = (record(number), (number % 3) as i32);
             let sent = producer.send(&topic, Some(partition), &record).await;
-            sent.expect("it is tried again");
-            producer.flush().await.expect("it is tried again");
+            sent.expect("the producer retries until it succeeds");
+            producer.flush().await.expect("the producer retries until it succeeds");
             sleep(Duration::from_millis(1)).await;
         }
     });
@@ -85,7 +85,7 @@ fn a_producer_outlives_its_broker_and_writes_nothing_twice() {
         (0..3).for_each(|partition| consumer.assign(&topic, partition, 0));
         let mut read = Vec::new();
         while read.len() < RECORDS {
-            read.extend(numbers(&consumer.poll(WAIT).await.expect("it reads")));
+            read.extend(numbers(&consumer.poll(WAIT).await.expect("the poll succeeds")));
         }
         read.sort_unstable();
         read
@@ -107,10 +107,10 @@ fn one_partition_that_fails_costs_no_record_of_another() {
             let failed = consumer.poll(WAIT).await;
             assert!(matches!(failed, Err(Error::Refused(_))), "{failed:?}");
         }
-        // Where nothing is as young as wanted it goes on at the end, and not at the start.
+        // If no record is as recent as the reset timestamp, the consumer resets to the log end, not the log start.
         write(&topic, 1, 5..8).await;
         consumer.reset = Some(When::At(i64::MAX / 2));
-        let read = numbers(&consumer.poll(WAIT).await.expect("it reads"));
+        let read = numbers(&consumer.poll(WAIT).await.expect("the poll succeeds"));
         (read, consumer.positions()[&(topic, 1)])
     });
     let (read, at) = cluster.simulation.run_until_done(&reading);
@@ -131,10 +131,10 @@ fn a_partition_that_comes_later_is_read_by_the_group() {
         write(&topic, 2, 5..9).await;
         let mut read = Vec::new();
         while read.len() < 9 {
-            read.extend(numbers(&member.poll(WAIT).await.expect("it reads")));
+            read.extend(numbers(&member.poll(WAIT).await.expect("the poll succeeds")));
         }
-        member.leave().await.expect("it may go");
-        let lag = connect().await.lag("readers").await.expect("it is told");
+        member.leave().await.expect("the member leaves");
+        let lag = connect().await.lag("readers").await.expect("the lag is returned");
         (read, lag.values().map(|lag| lag.offsets()).sum::<i64>())
     });
     let (read, lag) = cluster.simulation.run_until_done(&reading);

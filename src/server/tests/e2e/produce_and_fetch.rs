@@ -1,4 +1,4 @@
-//! The way of a record from a producer to a consumer.
+//! Tests of the path of a record from producer to consumer.
 
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ fn what_is_produced_is_fetched_byte_for_byte() {
                     [0, 3]
                 );
                 let sent = batch(&[b"one", b"two", b"three"]);
-                // Offset and leader epoch are the broker's; the rest is as it was sent.
+                // The broker sets the offset and leader epoch; all other bytes are unchanged.
                 assert!(got.iter().all(|(_, bytes)| bytes[16..] == sent[16..]));
             }
         });
@@ -91,7 +91,7 @@ fn a_fetch_without_news_comes_back_when_its_wait_ends() {
     let mut cluster = Cluster::start(4, config(2));
     cluster.client(|client| async move {
         create_topic(&client, "t", 1).await;
-        // After a minute it is answered, whatever its client says.
+        // The wait is capped at one minute, whatever the client requests.
         for (wait_ms, waits_ms) in [(500, 500), (i32::MAX, 60_000)] {
             let begun = now();
             let got = client.call(FETCH, &fetch("t", 0, 0, 1, wait_ms)).await;
@@ -110,7 +110,7 @@ fn without_acks_there_is_no_answer_and_an_error_closes_the_connection() {
         client
             .send(PRODUCE, &produce("t", 0, 0, batch(&[b"quiet"])))
             .await;
-        // The next answer is that of the next request.
+        // The next response belongs to the next request.
         let got = client.call(FETCH, &fetch("t", 0, 0, 1, 5_000)).await;
         assert_eq!(fetched(&got).len(), 1);
         client

@@ -1,4 +1,4 @@
-//! Requests as the tests make them, and what they look for in answers.
+//! Request builders and response helpers for the tests.
 
 use bytes::Bytes;
 use kafka_protocol::messages::create_topics_request::{CreatableTopic, CreatableTopicConfig};
@@ -26,7 +26,7 @@ pub(crate) fn name(name: &str) -> TopicName {
     TopicName(StrBytes::from_string(name.to_owned()))
 }
 
-/// A batch of records with these values.
+/// Builds a record batch with these values.
 pub(crate) fn batch(values: &[&[u8]]) -> Bytes {
     let mut batch = BatchBuilder::new();
     for (index, value) in values.iter().enumerate() {
@@ -82,7 +82,7 @@ pub(crate) fn fetch(
         .with_topics(vec![topic])
 }
 
-/// The base offset and the bytes of each batch that a fetch brought.
+/// Returns the base offset and bytes of each batch in a fetch response.
 pub(crate) fn fetched(response: &FetchResponse) -> Vec<(i64, Bytes)> {
     let partitions = response
         .responses
@@ -120,7 +120,7 @@ pub(crate) fn create(
         .with_timeout_ms(5_000)
 }
 
-/// Creates a topic that must come to be.
+/// Creates a topic and asserts success.
 pub(crate) async fn create_topic(client: &Client, topic: &str, partitions: i32) {
     let created = client
         .call(CREATE_TOPICS, &create(topic, partitions, &[]))

@@ -1,4 +1,4 @@
-//! Who comes in, what they may do, and how much of it: with this project's own client, on simulated machines.
+//! Tests of TLS, authentication, authorization and quotas, using `tailwater_client` under simulation.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ const TOPIC_DENIED: i16 = 29;
 const LOGIN_FAILED: i16 = 58;
 const QUOTA_EXCEEDED: i16 = 89;
 
-/// Two shards whose clients log in; `admin` may do everything, and others what they are given.
+/// Returns a two-shard configuration with SASL and ACLs, in which `admin` is a super user.
 pub(crate) fn guarded(settings: &[(&str, &str)]) -> ServerConfig {
     let mut config = config(2);
     config.listeners[0].sasl = Some(Sasl {
@@ -94,7 +94,7 @@ pub(crate) async fn topic(name: &str) -> Arc<str> {
     Arc::from(name)
 }
 
-/// Writes one record of so many bytes, and waits until it is acknowledged.
+/// Produces one record of `bytes` bytes and waits for its acknowledgement.
 async fn write(
     producer: &mut Producer<OnShard>,
     topic: &Arc<str>,
@@ -211,7 +211,7 @@ fn a_session_of_fetches_ends_with_the_right_to_read() {
         );
         assert_eq!(alice.call(11, &fetch(id, 1)).await.unwrap().error_code, 0);
         admin.remove_acls(&may).await.unwrap();
-        // A fetch of nothing makes no other one right.
+        // An empty sessionless fetch must not re-authorize the existing session.
         assert_eq!(alice.call(11, &fetch(0, -1)).await.unwrap().error_code, 0);
         let refused = alice.call(11, &fetch(id, 2)).await.unwrap();
         assert_eq!(refused.error_code, SESSION_NOT_FOUND);
@@ -254,14 +254,14 @@ fn nothing_is_answered_before_the_login() {
     cluster.client(|_| async {
         let config = of(None);
         let open = || Connection::open(&OnShard, &config.bootstrap[0], &config);
-        // Versions are told to everybody.
+        // ApiVersions needs no authentication, so the connection opens.
         let mut stranger = open().await.unwrap();
         let refused = stranger
             .call(4, &MetadataRequest::default())
             .await
             .unwrap_err();
         assert!(matches!(refused, Error::Broken { .. }), "{refused}");
-        // Who never logs in does not stay.
+        // A client that never authenticates is disconnected.
         let mut silent = open().await.unwrap();
         sleep(Duration::from_secs(120)).await;
         assert!(silent.call(4, &MetadataRequest::default()).await.is_err());
@@ -294,7 +294,7 @@ fn a_session_ends_unless_its_client_logs_in_again() {
 
 #[test]
 fn a_quota_is_one_for_all_shards() {
-    // One second's worth may be used at once.
+    // Allow a burst of one second's quota.
     let mut cluster = Cluster::start(65, guarded(&[("quota.window.num", "2")]));
     cluster.client(|_| async {
         let all = topic("all").await;
@@ -307,7 +307,7 @@ fn a_quota_is_one_for_all_shards() {
             let producer = Producer::new(admin().await, ProducerConfig::default());
             producers.push((partition, producer));
         }
-        // Six megabytes over both.
+        // Produce 6 MB in total over both shards.
         for _ in 0..30 {
             for (partition, producer) in &mut producers {
                 write(producer, &all, *partition, 100_000).await.unwrap();
@@ -453,7 +453,7 @@ fn a_certificate_says_who_shows_it() {
         alice
             .create_topic(&topic, false)
             .await
-            .expect("she may everything");
+            .expect("alice is a super user");
     });
 }
 
@@ -498,7 +498,7 @@ fn who_reads_too_much_or_connects_too_often_is_held_up() {
             let fetched = consumer.poll(Duration::from_millis(500)).await.unwrap();
             read += fetched.iter().map(|of| of.records.len()).sum::<usize>();
         }
-        // What was read last is waited for before the next.
+        // The throttle time of the last fetch delays the next one.
         consumer.poll(Duration::from_millis(10)).await.unwrap();
         assert!(
             now() - began >= Duration::from_millis(1_900),

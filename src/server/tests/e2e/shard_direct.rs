@@ -1,4 +1,4 @@
-//! Shard-direct routing over the wire: what a shard's own port answers, and what the bootstrap port.
+//! Tests of shard-direct routing: the behaviour of the shards' own ports and of the bootstrap port.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -47,7 +47,7 @@ fn port(shard: i32) -> u16 {
     BASE + u16::try_from(shard).unwrap()
 }
 
-/// Brokers by id, and leaders by partition of `t`.
+/// Returns the port of each broker ID, and the leader of each partition of `t`.
 fn routes(known: &MetadataResponse) -> (BTreeMap<i32, i32>, BTreeMap<i32, i32>) {
     let brokers = known.brokers.iter().map(|b| (b.node_id.0, b.port));
     let partitions = known.topics[0].partitions.iter();
@@ -69,7 +69,7 @@ fn every_port_names_the_shards_as_brokers_and_the_same_leaders() {
         let known = bootstrap.call(METADATA, &metadata(&["t"], false)).await;
         let (brokers, leaders) = routes(&known);
         let all = BTreeMap::from([(1000, 9100), (1001, 9101), (1002, 9102)]);
-        assert_eq!(brokers, all, "and the bootstrap port is none of them");
+        assert_eq!(brokers, all, "only the shards' ports are advertised");
         assert_eq!(known.controller_id.0, 1000);
         assert!(known.brokers.iter().all(|broker| broker.rack.is_none()));
         assert_eq!(leaders.len(), 7);
@@ -89,7 +89,7 @@ fn every_port_names_the_shards_as_brokers_and_the_same_leaders() {
             let described = page.topics[0].partitions.iter();
             let described = described.map(|p| (p.partition_index, p.leader_id.0));
             assert_eq!(described.collect::<BTreeMap<_, _>>(), leaders);
-            // What only shard 0 decides is decided from any port.
+            // Requests that only shard 0 can handle work on any port.
             create_topic(&own, &format!("made-at-{shard}"), 2).await;
             let request = InitProducerIdRequest::default()
                 .with_transactional_id(None)
@@ -100,7 +100,7 @@ fn every_port_names_the_shards_as_brokers_and_the_same_leaders() {
     });
 }
 
-/// Leaders of the partitions of a new topic `t`.
+/// Creates topic `t` and returns its partitions' leaders.
 async fn topic(client: &Client) -> BTreeMap<i32, i32> {
     create_topic(client, "t", PARTITIONS).await;
     routes(&client.call(METADATA, &metadata(&["t"], false)).await).1
@@ -177,7 +177,7 @@ fn who_asks_the_wrong_shard_is_told_the_right_one() {
                 assert_eq!(code == 0, *leader == 1000 + shard);
             }
         }
-        // The bootstrap port serves them all.
+        // The bootstrap port serves all partitions.
         let produced = bootstrap.call(9, &produce_many("t", -1, all())).await;
         let parts = produced.responses[0].partition_responses.iter();
         assert!(
@@ -185,7 +185,7 @@ fn who_asks_the_wrong_shard_is_told_the_right_one() {
                 .clone()
                 .all(|part| (part.error_code, part.base_offset) == (0, 1))
         );
-        // One that expects no answer learns of a wrong port by losing its connection.
+        // An acks=0 produce to the wrong port closes the connection.
         let foreign = leaders.iter().find(|(_, leader)| **leader != 1000).unwrap();
         let lost = Client::connect_to(port(0)).await;
         lost.send(9, &produce("t", *foreign.0, 0, batch(&[b"x"])))
@@ -207,14 +207,14 @@ async fn commit(client: &Client, name_of_group: &str) -> i16 {
     loop {
         let answer = client.call(8, &request).await;
         match answer.topics[0].partitions[0].error_code {
-            // Its partition is being read.
+            // COORDINATOR_LOAD_IN_PROGRESS.
             14 => sleep(Duration::from_millis(1)).await,
             code => return code,
         }
     }
 }
 
-/// The broker that FindCoordinator names, by group.
+/// Returns each group's coordinator according to FindCoordinator.
 async fn coordinators(client: &Client, groups: &[String]) -> BTreeMap<String, i32> {
     let keys = groups.iter().map(|group| text(group)).collect();
     let request = FindCoordinatorRequest::default().with_coordinator_keys(keys);
@@ -242,7 +242,7 @@ fn a_group_is_served_at_its_shards_port_and_listed_once() {
             ports.push(Client::connect_to(port(shard)).await);
         }
         let used: BTreeSet<_> = owners.values().collect();
-        assert_eq!(used.len(), 3, "each shard has some");
+        assert_eq!(used.len(), 3, "every shard coordinates some groups");
         let mut listed = Vec::new();
         for (shard, client) in (0..).zip(&ports) {
             assert_eq!(coordinators(client, &groups).await, owners);
@@ -265,7 +265,7 @@ fn a_group_is_served_at_its_shards_port_and_listed_once() {
         listed.sort();
         let mut all = groups.clone();
         all.sort();
-        assert_eq!(listed, all, "over all shards' ports, each once");
+        assert_eq!(listed, all, "each group is listed on exactly one shard's port");
         let of_all = bootstrap
             .call(4, &ListGroupsRequest::default())
             .await
@@ -274,7 +274,7 @@ fn a_group_is_served_at_its_shards_port_and_listed_once() {
         assert_eq!(
             commit(&bootstrap, &all[0]).await,
             0,
-            "the bootstrap port serves any"
+            "the bootstrap port serves any group"
         );
     });
 }
@@ -321,7 +321,7 @@ fn sizes_of_logs_are_told_once_by_their_shards() {
     });
 }
 
-/// Some configurations of a broker, or the code of the refusal.
+/// Returns selected configs of a broker, or the error code.
 async fn described(client: &Client, broker: &str) -> Result<Vec<String>, i16> {
     let names = [
         "node.id",
@@ -413,7 +413,7 @@ fn placement_is_computed_anew_when_the_number_of_shards_changes() {
         let own = Client::connect_to(port(owners["g"] - 1000)).await;
         assert_eq!(commit(&own, "g").await, 0);
     });
-    // And as one broker again.
+    // Restart as a single broker.
     let mut cluster = Cluster::start_on(cluster.stop().0, config(2));
     cluster.client(|client| async move {
         let (brokers, leaders) = routes(&client.call(METADATA, &metadata(&["t"], false)).await);
@@ -474,7 +474,7 @@ fn a_stop_closes_shards_ports_and_a_busy_port_refuses_the_start() {
     assert!(took < Duration::from_secs(1), "{took:?}");
     let answer = simulation.run_until_done(&parked);
     assert!(answer.is_none(), "its connection was closed");
-    // Somebody has the second shard's port.
+    // Another process holds the second shard's port.
     let taken = simulation.spawn("other", async {
         let listener = tailwater_shards::Listener::bind(([127, 0, 0, 1], 9101).into()).unwrap();
         sleep(Duration::from_secs(600)).await;

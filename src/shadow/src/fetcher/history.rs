@@ -1,5 +1,6 @@
-//! A source that does not go on where the copy ends: it has lost records in an election, or has deleted records that
-//! were not copied yet. The rules are those of Kafka's `AbstractFetcherThread`, but for sources without topic ids.
+//! Handles a source log that does not continue where the local log ends, because the source lost records in a leader
+//! election or deleted records before they were fetched. Follows Kafka's `AbstractFetcherThread`, except for sources
+//! without topic IDs.
 
 use tailwater_broker::{Back, error_code};
 use tailwater_client::kafka_protocol::messages::fetch_response::PartitionData;
@@ -18,26 +19,26 @@ use tailwater_shards::Stream;
 use crate::follower::Ask;
 use crate::problem::Problem;
 
-/// ListOffsets' timestamps for the two ends, and the version from which it checks the leader's epoch.
+/// The ListOffsets timestamps for the log end and start, and the first version that checks the leader epoch.
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
 const LIST_EPOCHS_FROM: i16 = 4;
 
-/// From this version on a consumer may ask where an epoch ends (KIP-320).
+/// The first OffsetForLeaderEpoch version that consumers may use (KIP-320).
 const EPOCH_ENDS_FROM: i16 = 3;
 
-/// The outer error is the connection's, the inner one the partition's.
+/// A result whose outer error applies to the connection and whose inner error applies to one partition.
 type Asked<T> = Result<Result<T, Problem>, Error>;
 
-/// Whether the answer's records, if it has any, are to follow the copy's.
+/// Returns whether the records of a fetch response, if any, continue the local log.
 pub(super) fn goes_on(ask: &Ask, answer: &PartitionData) -> bool {
-    // A new leader may have records that the old one had deleted. A copy without any can take them.
+    // A new leader may still have records that the old leader had deleted. An empty local log can restart there.
     let is_empty = ask.follower.replica.is_empty();
     let begins_late = is_empty && (0..ask.position.offset).contains(&answer.log_start_offset);
     answer.error_code == error_code::NONE && answer.diverging_epoch.end_offset < 0 && !begins_late
 }
 
-/// What to do about an answer that does not go on.
+/// Determines how to truncate the local log after a fetch response that does not continue it.
 pub(super) async fn way_back(
     connection: &mut Connection<Stream>,
     ask: &Ask,
@@ -52,7 +53,7 @@ pub(super) async fn way_back(
         error_code::OFFSET_OUT_OF_RANGE => {
             let start = list_offset(connection, ask, EARLIEST).await?;
             let end = list_offset(connection, ask, LATEST).await?;
-            // Without ids a log that has become shorter may be that of another topic.
+            // Without topic IDs, a shorter source log may belong to a re-created topic.
             let may_be_other_topic = follower.source_id.is_nil();
             Ok(start.and_then(
                 |start| match start > ask.position.offset || may_be_other_topic {
@@ -65,7 +66,8 @@ pub(super) async fn way_back(
     }
 }
 
-/// Asks where the copy's last epoch ends at the source. None if the source has the copy's history, or cannot tell.
+/// Queries the source for the end offset of the last local leader epoch, and returns the truncation needed. Returns
+/// `None` if the logs agree or the source cannot be queried.
 pub(super) async fn compare(connection: &mut Connection<Stream>, ask: &Ask) -> Asked<Option<Back>> {
     let Ask { follower, position } = ask;
     let can_tell = connection
@@ -95,7 +97,7 @@ pub(super) async fn compare(connection: &mut Connection<Stream>, ask: &Ask) -> A
     }))
 }
 
-/// Gives up records, and tells operators if there were any.
+/// Truncates the local log, and logs a warning if it had any records.
 pub(super) async fn go_back(ask: &Ask, back: Back) -> Result<(), Problem> {
     let Ask { follower, position } = ask;
     let replica = &follower.replica;
@@ -107,11 +109,11 @@ pub(super) async fn go_back(ask: &Ask, back: Back) -> Result<(), Problem> {
     }
     if had_records {
         let why = if after > before {
-            "deleted records that were not copied"
+            "source deleted records before they were mirrored"
         } else {
-            "taken records back"
+            "source log was truncated"
         };
-        tracing::warn!(topic = %follower.topic, partition = follower.index(), "shadow: the source has {why}: the copy ended at {before}, and goes on at {after}");
+        tracing::warn!(topic = %follower.topic, partition = follower.index(), reason = why, old_end_offset = before, new_end_offset = after, "shadow: reset the local log to match the source");
     }
     Ok(())
 }
@@ -141,7 +143,7 @@ async fn list_offset(connection: &mut Connection<Stream>, ask: &Ask, timestamp: 
     })
 }
 
-/// The offset that the source has answered with, if it has told one.
+/// Converts the error code and offset of a source response into a result.
 fn told(ask: &Ask, code: i16, offset: i64) -> Result<i64, Problem> {
     match code {
         error_code::NONE if offset >= 0 => Ok(offset),

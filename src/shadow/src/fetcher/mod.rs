@@ -1,4 +1,5 @@
-//! One shard's connection to one broker of the source. A round is: fetch, append, wait until that is durable.
+//! The fetch loop between one shard and one source broker. Each round fetches, appends, and waits until the appends are
+//! durable.
 
 mod history;
 
@@ -24,11 +25,12 @@ use crate::session::{DIVERGENCE_FROM, IDS_FROM, Session, WAIT};
 use crate::shard::ShardShadow;
 use crate::vet::{self, Expected};
 
-/// After so many bytes the shard's clients have their turn; a batch counts as `BATCH_COST_BYTES` more.
+/// The number of bytes appended before yielding to other tasks on the shard. Each batch counts as `BATCH_COST_BYTES`
+/// extra.
 const STEP_BYTES: usize = 256 << 10;
 const BATCH_COST_BYTES: usize = 2 << 10;
 
-/// A source that asks for a longer pause gets this one.
+/// The upper limit on a throttle time requested by the source.
 const THROTTLE_MAX: Duration = Duration::from_secs(60);
 
 struct Fetcher {
@@ -37,19 +39,19 @@ struct Fetcher {
     session: Session,
 }
 
-/// Records for a follower.
+/// The fetched records of one partition.
 struct Delivery<'a> {
     ask: &'a Ask,
     _claim: Claim<'a>,
     source: SourceEnds,
     records: Bytes,
-    /// Those of `records` that are in their places.
+    /// The batches of `records` whose offsets and epochs are valid.
     batches: Vec<BatchRange>,
-    /// What is wrong with the rest.
+    /// The reason why the remaining batches were rejected.
     problem: Option<Problem>,
 }
 
-/// Runs until that broker leads no partition of this shard.
+/// Fetches from the source broker `node` until it leads none of this shard's partitions.
 pub(crate) async fn run(shard: Rc<ShardShadow>, node: i32) {
     let mut fetcher = Fetcher {
         shard,
@@ -73,7 +75,7 @@ pub(crate) async fn run(shard: Rc<ShardShadow>, node: i32) {
         let failure = fetcher.round(&mut connection, &asks).await.err();
         if let Some(problem) = &failure {
             if told != failure {
-                tracing::warn!(broker = node, "shadow: {problem}");
+                tracing::warn!(broker = node, error = %problem, "shadow: fetch from source broker failed");
             }
             connection = None;
             fetcher.session.begin_anew();
@@ -86,7 +88,7 @@ pub(crate) async fn run(shard: Rc<ShardShadow>, node: i32) {
 }
 
 impl Fetcher {
-    /// A failure is one of the connection, and so of all its partitions.
+    /// Runs one fetch round. An error applies to the connection, and therefore to all of its partitions.
     async fn round(
         &mut self,
         kept: &mut Option<Box<Connection<Stream>>>,
@@ -114,7 +116,7 @@ impl Fetcher {
             Duration::from_millis(response.throttle_time_ms.max(0) as u64).min(THROTTLE_MAX);
         if response.error_code != error_code::NONE {
             self.session.begin_anew();
-            // A source may forget a session at any time.
+            // The source may evict a fetch session at any time.
             return if self.session.is_incremental() {
                 Ok(())
             } else {
@@ -128,7 +130,7 @@ impl Fetcher {
             .filter_map(|answer| answer.records.as_ref())
             .map(Bytes::len)
             .sum();
-        // An answer that is throttled leaves out partitions with news, too.
+        // A throttled response may also omit partitions that have new data.
         let is_complete = self.session.is_incremental() && throttle.is_zero();
         self.handle_answers(connection, asks, &answers, is_complete, asked_at)
             .await?;
@@ -150,8 +152,8 @@ impl Fetcher {
         ))
     }
 
-    /// Asks a source whose fetches do not tell it whether each new leader has the copy's history. Whether all
-    /// had been asked before.
+    /// Checks each partition that has a new leader for log divergence, for sources whose Fetch version does not report
+    /// it. Returns `true` if no partition needed the check.
     async fn compare_histories(
         &mut self,
         connection: &mut Connection<Stream>,
@@ -171,7 +173,8 @@ impl Fetcher {
         Ok(were_known)
     }
 
-    /// `is_complete`: a partition without an answer has no news.
+    /// Processes the partitions of a fetch response. If `is_complete`, a partition that is missing from the response is
+    /// unchanged.
     async fn handle_answers(
         &mut self,
         connection: &mut Connection<Stream>,
@@ -226,7 +229,7 @@ impl Fetcher {
         self.session.begin_anew();
         let Some(_claim) = ask.claim() else { return };
         let outcome = async { Box::pin(history::go_back(ask, back?)).await }.await;
-        // Only records that arrive end a partition's trouble.
+        // Only a successful fetch resets a partition's backoff.
         if outcome.is_err() {
             self.settle(ask, outcome);
         }
@@ -248,7 +251,7 @@ impl Fetcher {
     }
 }
 
-/// For each of `asks` what the response says of it, if anything.
+/// Returns the response data, if any, for each partition in `asks`.
 fn answers_to<'a>(
     asks: &[Ask],
     response: &'a FetchResponse,
@@ -298,7 +301,7 @@ impl<'a> Delivery<'a> {
         }
     }
 
-    /// The source's epoch, if clients here are told an earlier one.
+    /// Returns the source's leader epoch if it is newer than the one advertised to local clients.
     fn later_epoch(&self) -> Option<(TopicPartition, i32)> {
         let replica = &self.ask.follower.replica;
         let last = self
@@ -309,15 +312,15 @@ impl<'a> Delivery<'a> {
         (epoch > replica.leader_epoch()).then(|| (replica.topic_partition(), epoch))
     }
 
-    /// `spent`: the bytes since others had their turn.
+    /// Appends the validated batches. `spent` counts the bytes appended since the task last yielded.
     async fn append(&self, spent: &mut usize) -> Result<(), Problem> {
         let (follower, replica) = (&self.ask.follower, &self.ask.follower.replica);
-        // First, so that a full disk gets the room that the source's retention makes.
+        // Advance the log start offset first, so that a full disk regains the space freed by the source's retention.
         replica.advance_log_start(self.source.log_start)?;
         if replica.is_empty() {
             follower.begin_anew();
         } else if follower.may_miss_tombstones() && vet::are_cleaned(&self.batches, replica.end()) {
-            tracing::warn!(topic = %follower.topic, partition = follower.index(), "shadow: it was behind for longer than delete.retention.ms, and is copied again");
+            tracing::warn!(topic = %follower.topic, partition = follower.index(), "shadow: partition lagged for longer than delete.retention.ms; mirroring it again from the start");
             let restart = Back::RestartAt(replica.log_start());
             let epoch = self.ask.position.leader.epoch;
             return Ok(replica.go_back(restart, epoch).await?);

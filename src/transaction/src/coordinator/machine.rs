@@ -1,4 +1,4 @@
-//! What whoever runs it asks of this machine: to read its log, to answer, to keep time.
+//! The coordinator runtime's interface to the transaction state machine: log replay, requests and timers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -97,7 +97,7 @@ impl Machine for Transactions {
             if entry.metadata.state == State::Ongoing {
                 let metadata = &entry.metadata;
                 let timeout_ms = i64::from(metadata.timeout_ms);
-                // The clock may have been put back since.
+                // The wall clock may have moved backwards since the transaction started.
                 let open_ms = moment.wall_ms.saturating_sub(metadata.started_ms).max(0);
                 let left_ms = u64::try_from(timeout_ms - open_ms).unwrap_or(0);
                 let at = moment.now + Duration::from_millis(left_ms);
@@ -173,7 +173,7 @@ impl Machine for Transactions {
     }
 
     fn topics_deleted(&mut self, _moment: &Moment, _topics: &dyn Topics) -> Outcome {
-        // Whoever carries out an end passes over what is gone.
+        // Nothing to do: the marker writer skips deleted topics.
         Outcome::default()
     }
 
@@ -204,25 +204,25 @@ impl Machine for Transactions {
             let state = entry.metadata.state;
             assert!(
                 entry.held.is_empty() || state.is_ending(),
-                "{id}: nobody is held in vain"
+                "{id}: requests are deferred although the transaction is not completing"
             );
             assert!(
                 entry.held.is_empty() || self.holding.contains(id),
-                "{id}: who is held can go"
+                "{id}: deferred requests are missing from the cancellation index"
             );
             assert!(
                 entry.timeout.is_none() || state == State::Ongoing,
-                "{id}: only an open transaction takes too long"
+                "{id}: timeout is set without an open transaction"
             );
             assert!(
                 !matches!(
                     state,
                     State::Empty | State::CompleteAbort | State::CompleteCommit
                 ) || entry.metadata.partitions.is_empty(),
-                "{id}: what has ended touches nothing"
+                "{id}: empty or completed transaction still has partitions"
             );
         }
-        assert_eq!(bytes, self.bytes, "bytes of transactional ids");
-        assert_eq!(timers, self.timers.len(), "timers that nobody waits for");
+        assert_eq!(bytes, self.bytes, "memory accounting of transactional IDs is wrong");
+        assert_eq!(timers, self.timers.len(), "timer queue contains orphaned timers");
     }
 }

@@ -1,4 +1,4 @@
-//! What a full group and a full machine refuse.
+//! Tests of the group size limit and the coordinator's memory limit for classic groups.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ fn a_full_group_turns_new_members_away() {
     let (error, _) = rig.refused_join(join("g", ""));
     assert_eq!(error, GroupError::GroupMaxSizeReached);
     assert_eq!(rig.beat("g", generation, &ids[1]), Ok(()));
-    // Ids alone fill an empty group too.
+    // Pending member IDs alone can fill an empty group.
     rig.member_id("h");
     rig.member_id("h");
     let (error, _) = rig.refused_join(join("h", ""));
@@ -48,7 +48,7 @@ fn a_full_machine_takes_no_further_group_and_no_further_bytes() {
 fn members_of_today_rebalance_where_no_other_finds_room() {
     let mut rig = Rig::eager();
     let (ids, generation) = rig.stable("g", 2);
-    // New ones find no room; those of today may still grow a little.
+    // Leave no memory for new members, while existing members may still grow slightly.
     rig.budget = rig.machine.bytes() * 8 / 7;
     for group in ["g", "h"] {
         let (error, _) = rig.refused_join(join(group, ""));
@@ -71,7 +71,7 @@ fn members_of_today_rebalance_where_no_other_finds_room() {
             .iter()
             .all(|joined| joined.generation == generation + 1)
     );
-    // What is far beyond its room is refused, and the group is as it was.
+    // An assignment far above the budget is rejected and leaves the group unchanged.
     let mut share = sync("g", generation + 1, &joined[0].leader, &[]);
     share.assignments = vec![(ids[0].clone(), Bytes::from(vec![0; 100_000]))];
     let reply = rig.ask(Request::Sync(share));
@@ -92,7 +92,7 @@ fn ids_that_were_given_out_and_names_of_assignors_fill_a_machine() {
     });
     let ids = ids.count();
     assert!((50..100).contains(&ids), "{ids}");
-    // Late, they make room.
+    // Expired pending IDs free their memory.
     rig.pass(10_000);
     rig.member_id("g");
     let names = |number: usize| JoinGroup {
@@ -108,7 +108,7 @@ fn ids_that_were_given_out_and_names_of_assignors_fill_a_machine() {
 
 #[test]
 fn names_of_topics_are_counted_as_what_they_take_before_anybody_notes_them() {
-    // Three bytes each, and far more when noted.
+    // Each name takes three bytes in the metadata and far more once parsed.
     let metadata = |names: i32| {
         let mut bytes = vec![0, 1];
         bytes.extend(names.to_be_bytes());
@@ -129,14 +129,14 @@ fn names_of_topics_are_counted_as_what_they_take_before_anybody_notes_them() {
     assert!(matches!(error, GroupError::LimitReached(_)));
     let before = rig.machine.bytes();
     let waits = rig.send(Request::Join(member("g", 100)));
-    assert!(rig.machine.bytes() > before + 100 * 64, "while it waits");
+    assert!(rig.machine.bytes() > before + 100 * 64, "topic names must be charged while the join waits");
     rig.pass(0);
     rig.joined(waits);
-    assert!(rig.machine.bytes() > before + 100 * 64, "and afterwards");
+    assert!(rig.machine.bytes() > before + 100 * 64, "topic names must stay charged after the join");
     assert!(rig.machine.bytes() < rig.budget);
 }
 
-/// Members join again, and all their joins are answered.
+/// Sends the JoinGroup requests and returns their successful replies.
 fn join_again(rig: &mut Rig, joins: Vec<JoinGroup>) -> Vec<crate::Joined> {
     let joins = joins.into_iter();
     let waiting: Vec<_> = joins.map(|join| rig.send(Request::Join(join))).collect();
@@ -144,7 +144,7 @@ fn join_again(rig: &mut Rig, joins: Vec<JoinGroup>) -> Vec<crate::Joined> {
     waiting.into_iter().map(|to| rig.joined(to)).collect()
 }
 
-/// The leader gives each of these a share.
+/// Sends the leader's SyncGroup with these assignments.
 fn assign(rig: &mut Rig, joined: &crate::Joined, shares: Vec<(Arc<str>, Bytes)>) -> Reply {
     let mut all = sync("g", joined.generation, &joined.leader, &[]);
     all.assignments = shares;
@@ -156,19 +156,19 @@ fn what_a_group_had_is_kept_for_its_next_generation() {
     let mut rig = Rig::eager();
     rig.commit(simple_commit("other", vec![to_commit("alpha", 0, 1)]));
     let (ids, _) = rig.stable("g", 3);
-    // Nothing is left.
+    // Exhaust the memory budget.
     rig.budget = rig.machine.bytes();
     rig.ask(Request::Leave(leave("g", &ids[2], None)));
-    assert_eq!(rig.machine.bytes(), rig.budget, "kept");
+    assert_eq!(rig.machine.bytes(), rig.budget, "the group's memory must stay reserved");
     let mut longer = to_commit("alpha", 0, 2);
     longer.metadata = Some("m".repeat(900).into());
     let results = rig.commit(simple_commit("other", vec![longer]));
     assert!(
         matches!(results[..], [Err(GroupError::CommitLimitReached(_))]),
-        "nobody else takes it: {results:?}"
+        "another group must not use the reservation: {results:?}"
     );
     let joined = join_again(&mut rig, ids[..2].iter().map(|id| join("g", id)).collect());
-    // Two have what three had.
+    // Two members get assignments as large in total as those of the previous three.
     let share = |id: &Arc<str>| (id.clone(), Bytes::from(vec![7; 3 * id.len() / 2]));
     let shares = ids[..2].iter().map(share).collect();
     let reply = assign(&mut rig, &joined[0], shares);
@@ -177,7 +177,7 @@ fn what_a_group_had_is_kept_for_its_next_generation() {
         rig.machine.bytes() < rig.budget,
         "the next generation is smaller"
     );
-    // A rebalance that is begun again in its midst takes no more than the one before.
+    // A rebalance that restarts midway needs no more memory than the previous one.
     rig.budget = rig.machine.bytes();
     let again = || ids[..2].iter().map(|id| join("g", id));
     let leads = |joined: &[crate::Joined]| joined[0].clone();

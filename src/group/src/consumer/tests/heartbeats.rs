@@ -1,8 +1,8 @@
-//! What a heartbeat costs when nothing has changed.
+//! Tests of the cost of a heartbeat that changes nothing.
 
 use super::*;
 
-/// A stable group of so many members with one partition each.
+/// Creates a stable group of `members` members with one partition each.
 fn stable(members: u64) -> (Rig, crate::Coordinator, i32) {
     let mut rig = Rig::eager();
     let wide = TopicInfo {
@@ -17,13 +17,13 @@ fn stable(members: u64) -> (Rig, crate::Coordinator, i32) {
         let outcome = machine.handle(&moment, &rig.topics, ReplyTo(0), request);
         match outcome.replies.into_iter().next() {
             Some((_, Reply::ConsumerHeartbeat(Ok(reply)))) => reply,
-            other => panic!("no heartbeat: {other:?}"),
+            other => panic!("unexpected reply to a heartbeat: {other:?}"),
         }
     };
     let mut replies: Vec<_> = (0..members)
         .map(|at| beat(joining(&format!("m{at}"), &["wide"])))
         .collect();
-    // Each says what it was told it has, until all are where the group is.
+    // Each member acknowledges its assignment until all have reached the group epoch.
     for _ in 0..3 {
         for reply in &mut replies {
             let says = ConsumerHeartbeat {

@@ -1,4 +1,4 @@
-//! Matches of regular expressions: their access scopes and their age.
+//! Tests of the access scopes and staleness of regular expression matches.
 
 use super::*;
 use crate::RegexMatches;

@@ -1,4 +1,4 @@
-//! What a group may take, and what it refuses where there is no room.
+//! Tests of the memory limit for consumer-protocol groups.
 
 use std::sync::Arc;
 
@@ -34,7 +34,7 @@ fn beat(
     change(&mut request);
     match rig.ask(Request::ConsumerHeartbeat(request)) {
         Reply::ConsumerHeartbeat(result) => result.map(|reply| reply.member_epoch),
-        other => panic!("no heartbeat: {other:?}"),
+        other => panic!("unexpected reply to a heartbeat: {other:?}"),
     }
 }
 
@@ -74,7 +74,7 @@ fn the_partitions_that_a_group_would_read_are_counted_before_it_does() {
     assert_eq!(beat(&mut rig, "g", "m", 0, reads(&["wide"])), Ok(1));
     assert!(rig.machine.bytes() > 10_000 * 100);
     rig.budget = rig.machine.bytes() + 500_000;
-    // One more member of theirs needs no more for partitions.
+    // Another subscriber of the same topic needs no more memory for partitions.
     assert_eq!(beat(&mut rig, "g", "n", 0, reads(&["wide"])), Ok(2));
     let taken = rig.machine.bytes();
     for (group, member) in [("g", "o"), ("h", "m")] {
@@ -106,10 +106,10 @@ fn topics_that_grow_are_read_when_there_is_room_for_them() {
     add(&mut rig, "more", 9, 10_000);
     let taken = rig.machine.bytes();
     for group in ["g", "h"] {
-        assert_eq!(beat(&mut rig, group, "m", 1, |_| {}), Ok(1), "it goes on");
+        assert_eq!(beat(&mut rig, group, "m", 1, |_| {}), Ok(1), "the group must keep its epoch");
     }
     assert_eq!(rig.machine.bytes(), taken);
-    // Another member, and the one before goes: what they read is shared anew, and no more.
+    // Replacing the member reassigns the existing partitions without adding the new ones.
     assert_eq!(beat(&mut rig, "g", "m", -1, |_| {}), Ok(-1));
     let again = beat(&mut rig, "g", "n", 0, reads(&["wide"]));
     assert_eq!(again, Ok(3));

@@ -1,4 +1,4 @@
-//! Static members that come back speaking the other protocol.
+//! Tests of static members that rejoin with the other group protocol.
 
 use super::*;
 
@@ -9,7 +9,7 @@ fn static_classic_join(member: &str, owned: &[i32]) -> JoinGroup {
     }
 }
 
-/// A stable classic group of one static member with all four partitions of alpha.
+/// Creates a stable classic group whose only member is static and owns all four partitions of `alpha`.
 fn static_group(rig: &mut Rig) -> (Arc<str>, i32) {
     let to = rig.send(Request::Join(static_classic_join("", &[])));
     rig.pass(0);
@@ -36,14 +36,14 @@ fn a_static_member_takes_its_group_over_to_the_new_protocol_and_back() {
         ..simple_commit("g", vec![to_commit("alpha", 1, 9)])
     };
     assert_eq!(rig.commit(commit), [Ok(())]);
-    // It comes back as a member of the new protocol: what it had is its own still.
+    // The instance rejoins with the consumer protocol and keeps its partitions.
     let new = of_instance(joining("n", &["alpha"]), "i");
     let reply = rig.heartbeat(new).unwrap();
     assert_eq!(reply.assignment, alpha(&[0, 1, 2, 3]));
     assert_eq!(rig.kind(), "consumer");
     let members = rig.description().members;
     assert_eq!((members.len(), members[0].classic), (1, false));
-    // Who it was is not known any more.
+    // The previous member ID is fenced.
     let late = Heartbeat {
         instance: Some("i".into()),
         ..crate::testing::heartbeat("g", generation, &old)
@@ -52,7 +52,7 @@ fn a_static_member_takes_its_group_over_to_the_new_protocol_and_back() {
     assert_eq!(answer, Reply::Heartbeat(Err(GroupError::FencedInstanceId)));
     rig.restart(rig.log.len());
     assert_eq!(rig.kind(), "consumer");
-    // And back again: nothing else changes, so that its assignment stands.
+    // The instance rejoins with the classic protocol. Nothing else has changed, so it keeps its assignment.
     let to = rig.send(Request::Join(static_classic_join("", &[0, 1, 2, 3])));
     rig.pass(0);
     let joined = rig.joined(to);
@@ -61,14 +61,14 @@ fn a_static_member_takes_its_group_over_to_the_new_protocol_and_back() {
     request.instance = Some("i".into());
     match rig.ask(Request::Sync(request)) {
         Reply::Synced(Ok(synced)) => assert_eq!(partitions(&synced.assignment), [0, 1, 2, 3]),
-        other => panic!("no sync: {other:?}"),
+        other => panic!("expected a successful SyncGroup reply, got {other:?}"),
     }
     assert_eq!(rig.offset("g", "alpha", 1), 9);
     let fenced = rig.heartbeat(of_instance(request_of_new(joined.generation), "i"));
     assert_eq!(
         fenced.unwrap_err().code(),
         69,
-        "it is no group of the new protocol"
+        "the group must no longer use the consumer protocol"
     );
 }
 

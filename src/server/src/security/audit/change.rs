@@ -11,7 +11,7 @@ use tailwater_wire::ApiKey;
 
 use super::events::truncate;
 
-/// What is kept of a name or value in a change.
+/// The maximum stored length of a name or value in a change, in bytes.
 const TEXT_BYTES_MAX: usize = 1024;
 
 /// The renewers of a delegation token that are listed. Their total is always given.

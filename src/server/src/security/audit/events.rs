@@ -11,10 +11,10 @@ use tailwater_wire::ApiKey;
 
 use crate::limits::{AUDIT_FAILURES_MAX, AUDIT_FAILURES_PER_CLIENT_MAX, AUDIT_SUCCESSES_MAX};
 
-/// What is kept of a name in an event. A topic's name always fits.
+/// The maximum stored length of a name in an event, in bytes. A topic name always fits.
 const NAME_BYTES_MAX: usize = 256;
 
-/// What a client attempted.
+/// The action that a client attempted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Action {
     /// An authentication: its mechanism, and the reason if it failed.

@@ -48,7 +48,7 @@ pub(crate) struct Audit {
     events: [RefCell<EventTable>; Category::ALL.len()],
     /// The unwritten changes, oldest first.
     changes: RefCell<VecDeque<ChangeRecord>>,
-    /// How many changes have left the queue.
+    /// The number of changes that have left the queue.
     changes_done: Cell<u64>,
     has_changes: Notify,
     changes_left_queue: Notify,

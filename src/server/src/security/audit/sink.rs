@@ -1,4 +1,4 @@
-//! Where the audit log is written: a file that is rotated, or a topic.
+//! The destination of the audit log: a rotated file or a topic.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -16,27 +16,27 @@ use tailwater_shards::{apart, shard, wall_clock_ms};
 
 use super::ocsf::api_of_change;
 
-/// A file that has grown to so many bytes gets a number, and another begins.
+/// The size in bytes at which the file is rotated.
 const FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
-/// Of those with a number the oldest goes.
+/// The number of rotated files that are kept.
 const OLD_FILES_MAX: u32 = 9;
 /// The rotated files that are kept of each API's archive of changes.
 const OLD_ARCHIVES_MAX: u32 = 1;
-/// Bytes of lines that one batch of a topic has.
+/// The maximum bytes of lines per record batch when writing to a topic.
 const BATCH_BYTES_MAX: usize = 128 * 1024;
 const PRODUCE_MAX: Duration = Duration::from_secs(10);
 
-/// Where `--audit-log` points.
+/// The destination given by `--audit-log`.
 #[derive(Debug)]
 pub(crate) enum AuditSink {
-    /// To a file; all shards write to it.
+    /// A file shared by all shards.
     File(PathBuf, Mutex<Option<File>>),
-    /// To a topic, which is made if there is none.
+    /// A topic, created if it does not exist.
     Topic(String),
 }
 
 impl AuditSink {
-    /// `FILE`, or `topic:NAME`.
+    /// Parses `FILE` or `topic:NAME`.
     pub(crate) fn parse(text: &str) -> Self {
         match text.strip_prefix("topic:") {
             Some(topic) => Self::Topic(topic.to_owned()),
@@ -48,7 +48,7 @@ impl AuditSink {
 /// Writes lines, in order.
 ///
 /// # Errors
-/// One sentence; some of them may have been written.
+/// A message that describes the failure. Some lines may have been written.
 pub(super) async fn write(
     sink: &Arc<AuditSink>,
     broker: &Broker,
@@ -61,7 +61,7 @@ pub(super) async fn write(
             // Not on the threads that hash passwords: a stalled file would block authentication.
             apart(move || {
                 let AuditSink::File(path, file) = &*sink else {
-                    unreachable!("it was one")
+                    unreachable!("the sink is a file")
                 };
                 let mut file = file.lock().unwrap_or_else(PoisonError::into_inner);
                 let appended = append(path, &mut file, &lines, true);
@@ -100,7 +100,7 @@ fn append(
             }
         }
         for number in (1..old_files_max).rev() {
-            // Those that are not there yet.
+            // Ignore rotated files that do not exist yet.
             let _missing = std::fs::rename(numbered(number), numbered(number + 1));
         }
         std::fs::rename(path, numbered(1))?;
@@ -144,9 +144,9 @@ async fn produce(broker: &Broker, topic: &str, lines: &[String]) -> Result<(), S
         let made = broker.create_topics(vec![wanted], false, PRODUCE_MAX).await;
         for (_, made) in made {
             match made {
-                // Another shard was first.
+                // Another shard may have created the topic first.
                 Ok(_) | Err(BrokerError::TopicAlreadyExists(_)) => {}
-                Err(error) => return Err(format!("the topic {topic} cannot be made: {error}")),
+                Err(error) => return Err(format!("cannot create topic {topic}: {error}")),
             }
         }
     }
@@ -158,7 +158,7 @@ async fn produce(broker: &Broker, topic: &str, lines: &[String]) -> Result<(), S
             bytes <= BATCH_BYTES_MAX
         });
         let (batch, later) = rest.split_at(fits.count().max(1));
-        // One that is refused keeps none of the others away.
+        // A rejected batch does not stop the later ones.
         outcome = outcome.and(produce_batch(broker, topic, batch).await);
         rest = later;
     }
@@ -169,7 +169,7 @@ async fn produce_batch(broker: &Broker, topic: &str, lines: &[String]) -> Result
     let image = broker.image();
     let found = image
         .topic(topic)
-        .ok_or_else(|| format!("there is no topic {topic}"))?;
+        .ok_or_else(|| format!("topic {topic} does not exist"))?;
     let mut batch = BatchBuilder::new();
     for line in lines {
         batch.push(NewRecord {
@@ -185,7 +185,7 @@ async fn produce_batch(broker: &Broker, topic: &str, lines: &[String]) -> Result
     let outcome = submitted.await.answered().await;
     let refused = outcome.into_iter().find_map(Result::err);
     refused.map_or(Ok(()), |refused| {
-        Err(format!("the topic {topic}: {}", refused.error))
+        Err(format!("cannot write to topic {topic}: {}", refused.error))
     })
 }
 

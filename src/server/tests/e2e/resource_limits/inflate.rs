@@ -31,7 +31,7 @@ enum Type {
     },
 }
 
-/// How the elements of the inflated array differ from each other.
+/// The pattern of the inflated array's elements.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Fill {
     /// All name the same large topic, group or other resource.

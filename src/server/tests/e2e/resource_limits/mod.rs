@@ -37,14 +37,14 @@ const PEAK_BYTES_MAX: i64 = 32 << 20;
 /// coordinator step is atomic and makes a few allocations for each of up to 16,000 elements.
 const POLL_ALLOCATIONS_MAX: u64 = 80_000;
 
-/// What handling one request took.
+/// The resources that handling one request used.
 #[derive(Debug, Default)]
 struct Usage {
     /// The peak of allocated bytes, less what the request left behind as state.
     peak_bytes: i64,
     /// The most allocations in one poll on a shard, and the task that made them.
     poll_allocations: (u64, &'static str),
-    /// The polls that stand for jobs on worker threads.
+    /// The number of polls that simulate jobs on worker threads.
     worker_jobs: usize,
     /// False if the broker closed the connection instead.
     has_response: bool,
