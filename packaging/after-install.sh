@@ -1,5 +1,5 @@
 #!/bin/sh
-# Makes the user, and has systemd see the unit. Nothing is started that was not running.
+# Creates the service user and reloads systemd. Restarts the broker only if it was already running.
 set -e
 systemd-sysusers tailwater.conf
 if [ -d /run/systemd/system ]; then

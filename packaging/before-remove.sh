@@ -1,5 +1,5 @@
 #!/bin/sh
-# Stops the broker when the package goes, not when a newer one comes. Its data and its user stay.
+# Stops the broker when the package is removed, but not on upgrade. Keeps the data directory and the service user.
 set -e
 case $1 in
   remove | 0)

@@ -1,5 +1,5 @@
-# One broker with a disk of its own: kubectl apply -f packaging/kubernetes.yaml
-# Clients in the cluster bootstrap from tailwater:9092, those of another namespace from
+# A single broker with a persistent volume: kubectl apply -f packaging/kubernetes.yaml
+# Clients in the same namespace bootstrap from tailwater:9092, and clients in other namespaces from
 # tailwater.NAMESPACE:9092.
 ---
 apiVersion: v1
@@ -12,7 +12,7 @@ spec:
   ports:
     - {name: kafka, port: 9092, targetPort: kafka}
 ---
-# Gives the pod the name that clients are told after they have bootstrapped.
+# Headless service that gives the pod the DNS name which the broker advertises to clients.
 apiVersion: v1
 kind: Service
 metadata:
@@ -31,7 +31,7 @@ metadata:
   labels: {app.kubernetes.io/name: tailwater}
 spec:
   serviceName: tailwater-pods
-  # Each pod is a cluster of its own: more of them share nothing, and clients would reach any.
+  # Keep this at 1: each pod is an independent cluster, and clients would be routed to any of them.
   replicas: 1
   selector:
     matchLabels: {app.kubernetes.io/name: tailwater}
@@ -39,7 +39,7 @@ spec:
     metadata:
       labels: {app.kubernetes.io/name: tailwater}
     spec:
-      # What Kubernetes tells of a service called tailwater reads like settings of the broker.
+      # The TAILWATER_* variables that Kubernetes injects for the service would look like broker settings.
       enableServiceLinks: false
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 30
@@ -49,8 +49,8 @@ spec:
         runAsGroup: 65532
         fsGroup: 65532
         fsGroupChangePolicy: OnRootMismatch
-        # That of containerd 2 refuses io_uring. Where nodes have packaging/seccomp.json as
-        # /var/lib/kubelet/seccomp/tailwater.json, this allows it:
+        # The default seccomp profile of containerd 2 blocks io_uring. To allow it, install packaging/seccomp.json on
+        # the nodes as /var/lib/kubelet/seccomp/tailwater.json and use:
         # {type: Localhost, localhostProfile: tailwater.json}
         seccompProfile: {type: RuntimeDefault}
       containers:
@@ -73,8 +73,8 @@ spec:
             httpGet: {path: /healthz, port: admin}
             periodSeconds: 10
             failureThreshold: 6
-          # As many shards as whole cores, and half of the memory for buffers. Requests that equal the
-          # limits give the pod cores of its own where the kubelet's CPU policy is static.
+          # The broker runs one shard per whole CPU and uses half of the memory for buffers. With requests equal to
+          # limits, the kubelet's static CPU manager policy gives the pod exclusive cores.
           resources:
             requests: {cpu: "1", memory: 1Gi}
             limits: {cpu: "1", memory: 1Gi}

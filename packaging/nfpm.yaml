@@ -1,4 +1,4 @@
-# The .deb and the .rpm, both by nfpm. packaging/build sets the variables.
+# nfpm configuration for the .deb and .rpm packages. packaging/build sets the variables.
 name: tailwater
 arch: ${ARCH}
 version: ${VERSION}
@@ -8,9 +8,9 @@ priority: optional
 maintainer: Tailwater <packages@tailwater.invalid>
 license: Apache-2.0
 description: |
-  Kafka-compatible broker whose tail latency can be promised
-  One process with one pinned thread a core, io_uring and direct I/O below,
-  stock Kafka clients above, every acknowledged record on stable storage.
+  Kafka-compatible broker with predictable tail latency
+  A single process with one pinned thread per core, using io_uring and direct I/O.
+  Works with stock Kafka clients. Every acknowledged record is on stable storage.
 umask: 0o022
 
 contents:
@@ -30,7 +30,7 @@ overrides:
     depends:
       - libc6 (>= ${GLIBC})
       - libgcc-s1
-      # One of them has systemd-sysusers, which makes the broker's user.
+      # Either package provides systemd-sysusers, which creates the service user.
       - systemd | systemd-standalone-sysusers
   rpm:
     depends:
@@ -38,5 +38,5 @@ overrides:
       - libgcc_s.so.1()(64bit)
       - systemd
 rpm:
-  summary: Kafka-compatible broker whose tail latency can be promised
+  summary: Kafka-compatible broker with predictable tail latency
   buildhost: localhost

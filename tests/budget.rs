@@ -1,6 +1,6 @@
-//! The memory budget of the built broker under loads that want more: what it weighs stays within
-//! `--memory` and what `docs/decisions/flags.md` allows besides, it says in a counter that it pushed back,
-//! and nobody who behaves is refused.
+//! Memory limits of the built broker under overload. Resident memory must stay within `--memory` plus the overhead
+//! documented in `docs/decisions/flags.md`, backpressure must show in the counters, and well-behaved clients must not
+//! be rejected.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -27,14 +27,14 @@ use rustix::process::{Resource, Signal, getrlimit, kill_process, setrlimit};
 const MIB: u64 = 1 << 20;
 const MEMORY_BYTES: u64 = 64 * MIB;
 
-/// What an idle connection may cost.
+/// The allowed memory per idle connection.
 const IDLE_CONNECTION_BYTES: u64 = 8 * 1024;
-/// What any may cost: half a small frame, what was read ahead, a small reply, its task.
+/// The allowed memory per active connection: a partial small frame, read-ahead, a small response and its task.
 const CONNECTION_BYTES: u64 = 48 * 1024;
-/// What a partition with records may cost.
+/// The allowed memory per non-empty partition.
 const PARTITION_BYTES: u64 = 4 * 1024;
 
-/// A broker with a small memory, whose counters can be read.
+/// A broker with a small memory limit that logs its counters.
 struct Target {
     _dir: tempfile::TempDir,
     broker: Broker,
@@ -46,7 +46,7 @@ impl Target {
     fn new(change: impl FnOnce(Options) -> Options) -> Self {
         let mut limit = getrlimit(Resource::Nofile);
         limit.current = limit.maximum;
-        setrlimit(Resource::Nofile, limit).expect("as many files as may be");
+        setrlimit(Resource::Nofile, limit).expect("the open file limit can be raised");
         let dir = scratch();
         let log = dir.path().join("log");
         let options = Options::new(&dir.path().join("data"))
@@ -62,14 +62,14 @@ impl Target {
         }
     }
 
-    /// How often that has been counted.
+    /// Returns the current value of the named counter.
     fn counted(&self, name: &str) -> u64 {
         fs::write(&self.log, "").expect("emptied");
-        kill_process(self.broker.pid(), Signal::USR1).expect("it runs");
+        kill_process(self.broker.pid(), Signal::USR1).expect("the broker is running");
         let told = eventually("the counters", || {
             let text = fs::read_to_string(&self.log).ok()?;
-            let (_, told) = text.split_once("counted since the start:\n")?;
-            told.contains("commits").then(|| told.to_owned())
+            let (_, told) = text.split_once("counters since startup:\n")?;
+            told.contains("wal_writes").then(|| told.to_owned())
         });
         let mut lines = told.lines().filter_map(|line| line.split_once(' '));
         let line = lines.find(|(said, _)| *said == name);
@@ -77,22 +77,22 @@ impl Target {
             .unwrap_or(0)
     }
 
-    /// A record is acknowledged, on a connection of its own.
+    /// Asserts that a produce on a new connection is acknowledged.
     fn serves(&self, topic: &str) {
         let asked = raw::produce(topic, 0, -1, &raw::batch(b"a value"));
-        let answer = raw::call(&mut self.broker.connect(), &asked).expect("an answer");
+        let answer = raw::call(&mut self.broker.connect(), &asked).expect("a response");
         assert_eq!(raw::produce_error(&answer, topic), 0);
     }
 
-    /// What it weighed at most is within `--memory` and `more`.
+    /// Asserts that `peak` exceeds the resident memory at startup by at most `--memory` plus `more`.
     fn bounded(&self, what: &str, peak: u64, more: u64) {
         let bound = self.at_start + MEMORY_BYTES + more;
         let (peak, bound) = (peak / MIB, bound / MIB);
         println!(
-            "{what}: {} MiB at the start, {peak} at most, bound {bound}",
+            "{what}: {} MiB at startup, peak {peak}, limit {bound}",
             self.at_start / MIB
         );
-        assert!(peak <= bound, "{what}: {peak} MiB, bound {bound}");
+        assert!(peak <= bound, "{what}: {peak} MiB, limit {bound}");
     }
 }
 
@@ -103,7 +103,7 @@ fn producers_faster_than_the_disk_are_pushed_back_and_all_are_acknowledged() {
     let watched = Watched::new(&target.broker);
     const PRODUCERS: usize = 24;
     const EACH: usize = 12;
-    // Each has sent all of its 12 MB before it reads an answer: 288 MB against 16 of request memory.
+    // Each producer pipelines 12 MB without waiting for responses: 288 MB in total, against 16 MB of request memory.
     let produce = |number: usize| {
         let mut stream = target.broker.connect();
         thread::spawn(move || {
@@ -117,7 +117,7 @@ fn producers_faster_than_the_disk_are_pushed_back_and_all_are_acknowledged() {
                 }
             });
             for _ in 0..EACH {
-                let answer = raw::read_frame(&mut stream).expect("an answer");
+                let answer = raw::read_frame(&mut stream).expect("a response");
                 assert_eq!(raw::produce_error(&answer, "t"), 0);
             }
             sends.join().expect("sent");
@@ -132,20 +132,20 @@ fn producers_faster_than_the_disk_are_pushed_back_and_all_are_acknowledged() {
         watched.peak(),
         PRODUCERS as u64 * CONNECTION_BYTES,
     );
-    let waits = target.counted("waits_for_request_memory");
-    assert!(waits > 0, "it pushed back, and says so");
+    let waits = target.counted("backpressure_waits_request_memory");
+    assert!(waits > 0, "backpressure should be counted");
     println!(
-        "{waits} requests waited for memory, {} appends for room in the log",
-        target.counted("waits_for_wal_room")
+        "{waits} requests waited for memory, {} appends waited for WAL space",
+        target.counted("backpressure_waits_wal_space")
     );
     target.broker.stop_cleanly();
 }
 
-/// Sends at once what the socket takes, and no more.
+/// Writes as much of `bytes` as the socket accepts without blocking.
 fn send_some(stream: &mut TcpStream, bytes: &[u8]) {
-    stream.set_nonblocking(true).expect("a mode");
+    stream.set_nonblocking(true).expect("the blocking mode can be set");
     let _ = stream.write(bytes);
-    stream.set_nonblocking(false).expect("a mode");
+    stream.set_nonblocking(false).expect("the blocking mode can be set");
 }
 
 #[test]
@@ -167,19 +167,19 @@ fn thousands_that_announce_much_and_send_little_cost_that_much_and_starve_nobody
     for _ in 0..20 {
         target.serves("t");
     }
-    // One that is larger than small gets its turn too, however many stand before it.
+    // A large request must also be served, however many connections are queued before it.
     let asked = raw::produce("t", 0, -1, &raw::batch(&Numbers(1).bytes(900_000)));
-    let answer = raw::call(&mut target.broker.connect(), &asked).expect("an answer");
+    let answer = raw::call(&mut target.broker.connect(), &asked).expect("a response");
     assert_eq!(raw::produce_error(&answer, "t"), 0);
     target.bounded(
-        "half frames",
+        "partial frames",
         watched.peak(),
         WRITERS as u64 * CONNECTION_BYTES,
     );
-    assert!(target.counted("waits_for_request_memory") > 0);
+    assert!(target.counted("backpressure_waits_request_memory") > 0);
     assert!(
-        target.counted("closed_request_memory") > 0,
-        "they made room"
+        target.counted("connections_closed_request_memory") > 0,
+        "stalled connections should have been closed"
     );
     drop(half);
     assert!(target.broker.is_running());
@@ -193,7 +193,7 @@ fn consumers_slower_than_the_producer_wait_for_memory_and_do_not_hold_it_up() {
     let asked = raw::produce("t", 0, -1, &raw::batch(&Numbers(1).bytes(900_000)));
     let mut producer = target.broker.connect();
     let mut produce = || {
-        let answer = raw::call(&mut producer, &asked).expect("an answer");
+        let answer = raw::call(&mut producer, &asked).expect("a response");
         assert_eq!(raw::produce_error(&answer, "t"), 0);
     };
     (0..20).for_each(|_| produce());
@@ -205,11 +205,11 @@ fn consumers_slower_than_the_producer_wait_for_memory_and_do_not_hold_it_up() {
     let consumer = |_| {
         let mut stream = target.broker.connect();
         stream.write_all(&asks).expect("sent");
-        stream.set_nonblocking(true).expect("a mode");
+        stream.set_nonblocking(true).expect("the blocking mode can be set");
         stream
     };
     let mut consumers: Vec<TcpStream> = (0..CONSUMERS).map(consumer).collect();
-    // With each batch of 900 kB every one of them takes 4 kB.
+    // Each consumer reads only 4 kB for every 900 kB batch produced.
     for _ in 0..60 {
         produce();
         for stream in &mut consumers {
@@ -221,7 +221,7 @@ fn consumers_slower_than_the_producer_wait_for_memory_and_do_not_hold_it_up() {
         watched.peak(),
         CONSUMERS as u64 * CONNECTION_BYTES,
     );
-    assert!(target.counted("waits_for_reply_memory") > 0);
+    assert!(target.counted("backpressure_waits_response_memory") > 0);
     drop(consumers);
     target.broker.stop_cleanly();
 }
@@ -235,7 +235,7 @@ fn large_replies_that_are_no_fetches_are_bounded_too() {
     }
     let before = target.broker.resident_bytes() - target.at_start;
     let watched = Watched::new(&target.broker);
-    // An answer has some 300 kB; what these ask for has 30 GB.
+    // Each response is about 300 kB, so these requests total 30 GB.
     const ASKERS: usize = 1_000;
     let all = raw::request(raw::METADATA, 1, 1, &(-1i32).to_be_bytes()).repeat(100);
     let ask = |_| {
@@ -247,18 +247,18 @@ fn large_replies_that_are_no_fetches_are_bounded_too() {
     for _ in 0..20 {
         target.serves("wide-0");
     }
-    // Who asks for little goes before them: they may still have to come to it.
-    eventually("their replies wait for memory", || {
-        (target.counted("waits_for_reply_memory") > 0).then_some(())
+    // Small requests have priority, so the Metadata requests may not have reached the memory limit yet.
+    eventually("responses wait for memory", || {
+        (target.counted("backpressure_waits_response_memory") > 0).then_some(())
     });
     target.bounded(
-        "metadata nobody reads",
+        "unread Metadata responses",
         watched.peak(),
         before + ASKERS as u64 * CONNECTION_BYTES,
     );
-    // Who reads gets all of it, at its turn.
+    // A client that does read eventually gets its full response.
     let one = raw::request(raw::METADATA, 1, 1, &(-1i32).to_be_bytes());
-    let answer = raw::call(&mut target.broker.connect(), &one).expect("an answer");
+    let answer = raw::call(&mut target.broker.connect(), &one).expect("a response");
     assert!(answer.len() > 200_000, "{}", answer.len());
     let _ = stuck[0].read(&mut [0; 100]);
     drop(stuck);
@@ -284,7 +284,7 @@ fn five_thousand_connections_idle_and_active_cost_what_the_docs_say() {
             stream.write_all(&asked).expect("sent");
         }
         for stream in &mut open {
-            let answer = raw::read_frame(stream).expect("an answer");
+            let answer = raw::read_frame(stream).expect("a response");
             assert_eq!(raw::produce_error(&answer, "t"), 0);
         }
     }
@@ -320,7 +320,7 @@ fn ten_thousand_partitions_with_traffic_cost_what_the_docs_say() {
                             .collect();
                         stream.write_all(&asked).expect("sent");
                         for _ in 0..50 {
-                            let answer = raw::read_frame(&mut stream).expect("an answer");
+                            let answer = raw::read_frame(&mut stream).expect("a response");
                             assert_eq!(raw::produce_error(&answer, &name), 0);
                         }
                     }
@@ -340,13 +340,13 @@ fn ten_thousand_partitions_with_traffic_cost_what_the_docs_say() {
     target.broker.stop_cleanly();
 }
 
-/// Sends requests without end on all of these, and reads what comes.
+/// Sends requests on all `streams` and discards the responses until `stop` is set.
 fn send_without_end(mut streams: Vec<TcpStream>, stop: &AtomicBool) {
     let requests = raw::request(raw::API_VERSIONS, 0, 1, &[]).repeat(100);
     let mut sent = vec![0; streams.len()];
     let mut answers = vec![0; 64 * 1024];
     for stream in &streams {
-        stream.set_nonblocking(true).expect("a mode");
+        stream.set_nonblocking(true).expect("the blocking mode can be set");
     }
     while !stop.load(Ordering::Relaxed) {
         for (stream, sent) in streams.iter_mut().zip(&mut sent) {
@@ -357,8 +357,8 @@ fn send_without_end(mut streams: Vec<TcpStream>, stop: &AtomicBool) {
     }
 }
 
-/// The executor looks at sockets and files when its tasks are done, or every 100 ms: a connection
-/// that went on by waking itself made every step of everybody else take that long.
+/// Regression test. The executor polls for I/O when its tasks are idle, or else every 100 ms. A connection task that
+/// kept waking itself delayed every I/O step of all other clients by that long.
 #[test]
 fn who_sends_without_end_does_not_keep_the_shard_from_its_sockets_and_files() {
     let target = Target::new(|options| options);
@@ -373,19 +373,19 @@ fn who_sends_without_end_does_not_keep_the_shard_from_its_sockets_and_files() {
     let times = (0..30).map(|number| {
         let asked = raw::produce("t", number % 2, -1, &raw::batch(b"a value"));
         let began = Instant::now();
-        let answer = raw::call(&mut stream, &asked).expect("an answer");
+        let answer = raw::call(&mut stream, &asked).expect("a response");
         assert_eq!(raw::produce_error(&answer, "t"), 0);
         began.elapsed()
     });
     let mut times: Vec<_> = times.collect();
     times.sort_unstable();
     stop.store(true, Ordering::Relaxed);
-    sender.join().expect("it ends");
+    sender.join().expect("the thread finishes");
     println!(
         "fastest, median, slowest: {:?}, {:?}, {:?}",
         times[0], times[15], times[29]
     );
-    // A produce takes several looks: the fastest took 300 ms and more, on an idle machine too.
+    // A produce needs several I/O polls, so with the bug even the fastest took at least 300 ms on an idle machine.
     assert!(times[0] < Duration::from_millis(100), "{times:?}");
     target.broker.stop_cleanly();
 }
@@ -407,19 +407,19 @@ fn connections_never_take_the_files_that_logs_need() {
             Err(_) => refused += 1,
         }
     }
-    // Two shards keep 450 for themselves.
-    assert!((100..=150).contains(&open.len()), "{} let in", open.len());
+    // With two shards, the broker reserves 450 file descriptors for itself.
+    assert!((100..=150).contains(&open.len()), "{} connections accepted", open.len());
     assert!(refused >= 150);
     assert!(target.broker.descriptors() < 300);
-    // Those that are in are served while others are refused, and a place comes free again.
+    // Accepted connections are served while others are rejected, and closing some frees their slots.
     let produce = raw::produce("t", 0, -1, &raw::batch(b"a value"));
-    let answer = raw::call(&mut open[0], &produce).expect("an answer");
+    let answer = raw::call(&mut open[0], &produce).expect("a response");
     assert_eq!(raw::produce_error(&answer, "t"), 0);
     open.truncate(10);
-    eventually("a place", || {
+    eventually("a free connection slot", || {
         raw::call(&mut target.broker.connect(), &asked).ok()
     });
-    assert!(target.counted("refused_connections") >= 150);
+    assert!(target.counted("connections_rejected_max_connections") >= 150);
     drop(open);
     target.broker.stop_cleanly();
 }

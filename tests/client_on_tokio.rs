@@ -1,4 +1,4 @@
-//! Our client knows no runtime: this is all that tokio needs to run it.
+//! Shows that `tailwater-client` is runtime-independent by running it on tokio with a minimal adapter.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::io;
@@ -105,7 +105,7 @@ fn records_go_there_and_back() {
         Ok::<_, tailwater_client::Error>(fetched[0].records[0].value.clone())
     });
     assert_eq!(
-        value.expect("it works").as_deref(),
+        value.expect("the round trip succeeds").as_deref(),
         Some(&b"there and back"[..])
     );
     broker.stop_cleanly();

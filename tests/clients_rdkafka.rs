@@ -1,5 +1,5 @@
-//! librdkafka against the built binary: what stock clients do all day, over two shards, through
-//! stops, kills and changes of the machine's shape.
+//! Tests the built binary with librdkafka: common client operations on two shards, across shutdowns, kills and
+//! configuration changes.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod common;
@@ -41,7 +41,7 @@ fn every_codec_and_acks_level_comes_back_byte_for_byte() {
             for (number, outcome) in producer.outcomes(records.len()) {
                 let (partition, offset) = outcome.expect("acknowledged");
                 assert_eq!(partition, partition_of(number), "{topic}");
-                let known = i64::try_from(number).expect("few") / i64::from(PARTITIONS);
+                let known = i64::try_from(number).expect("value fits") / i64::from(PARTITIONS);
                 assert!(
                     offset == known || acks == "0",
                     "{topic}: {number} is at {offset}"
@@ -67,7 +67,7 @@ fn every_codec_and_acks_level_comes_back_byte_for_byte() {
 }
 
 fn partition_of(number: usize) -> i32 {
-    i32::try_from(number).expect("few") % PARTITIONS
+    i32::try_from(number).expect("value fits") % PARTITIONS
 }
 
 #[test]
@@ -76,7 +76,7 @@ fn a_partition_is_read_by_offset_and_by_time() {
     let broker = Options::new(dir.path()).start();
     let bootstrap = broker.bootstrap();
     let records = Record::series(100);
-    // Small batches, so that offsets and times fall into the middle of many.
+    // Use small batches, so that lookups land in the middle of a batch.
     let producer = Producer::new(&bootstrap, &[("batch.num.messages", "7")]);
     producer.send_all("t", 1, &records);
 
@@ -95,10 +95,10 @@ fn a_partition_is_read_by_offset_and_by_time() {
             .expect("a time");
         let found = consumer
             .offsets_for_times(times, DEADLINE)
-            .expect("an answer");
+            .expect("a response");
         found
             .find_partition("t", 0)
-            .expect("it is answered")
+            .expect("the partition is in the response")
             .offset()
     };
     assert_eq!(at(EPOCH_MS), Offset::Offset(0));
@@ -119,9 +119,9 @@ fn an_offset_that_is_not_there_is_an_error() {
     consumer.assign(&from).expect("assigned");
     let error = consumer
         .poll(DEADLINE)
-        .expect("an answer")
-        .expect_err("nothing is there");
-    // With `auto.offset.reset=error` librdkafka says it in its own words.
+        .expect("a response")
+        .expect_err("the offset is out of range");
+    // With `auto.offset.reset=error`, librdkafka reports its own error code.
     assert_eq!(
         error.rdkafka_error_code(),
         Some(RDKafkaErrorCode::AutoOffsetReset)
@@ -141,13 +141,13 @@ fn an_idempotent_producer_keeps_order_and_leaves_no_gap() {
     for (number, (_, offset)) in &places {
         assert_eq!(
             *offset,
-            i64::try_from(*number).expect("few") / i64::from(PARTITIONS)
+            i64::try_from(*number).expect("value fits") / i64::from(PARTITIONS)
         );
     }
     assert_holds(&bootstrap, "t", PARTITIONS, &records, &places);
 }
 
-/// Turns true once librdkafka has a fetch on its way that is not answered.
+/// A client context whose flag is set once librdkafka has a fetch in flight.
 #[derive(Default)]
 struct FetchIsOut(AtomicBool);
 
@@ -170,7 +170,7 @@ fn a_parked_fetch_is_woken_by_the_record_it_waits_for() {
     let bootstrap = broker.bootstrap();
     Admin::new(&bootstrap).create("t", PARTITIONS, &[]);
     let producer = Producer::new(&bootstrap, &[]);
-    // Neighbours live on different shards, so one of these fetches waits for another shard.
+    // Adjacent partitions are on different shards, so one of these fetches waits on a remote shard.
     for partition in 0..2 {
         let consumer = parked_consumer(&bootstrap, partition);
         for number in [1, 2, 3] {
@@ -189,14 +189,14 @@ fn a_parked_fetch_is_woken_by_the_record_it_waits_for() {
     }
 }
 
-/// A consumer of one partition of `t` whose fetch is out. (Of several partitions, librdkafka may
-/// have asked for only some when it begins to wait.)
+/// Returns a consumer of one partition of `t` with a fetch in flight. With several partitions, librdkafka's first fetch
+/// might cover only some of them.
 fn parked_consumer(bootstrap: &str, partition: i32) -> BaseConsumer<FetchIsOut> {
     let consumer: BaseConsumer<FetchIsOut> = ClientConfig::new()
         .set("bootstrap.servers", bootstrap)
         .set("group.id", "unused")
         .set("enable.auto.commit", "false")
-        // Longer than any wait here: only a wake can bring the record.
+        // Longer than any test timeout, so only a wakeup can deliver the record.
         .set("fetch.wait.max.ms", "250000")
         .set("socket.timeout.ms", "300000")
         .set("statistics.interval.ms", "5")
@@ -209,7 +209,7 @@ fn parked_consumer(bootstrap: &str, partition: i32) -> BaseConsumer<FetchIsOut> 
     eventually("a fetch waits", || {
         assert!(
             consumer.poll(Duration::from_millis(1)).is_none(),
-            "nothing is there yet"
+            "the partition should still be empty"
         );
         consumer.context().0.load(Ordering::Acquire).then_some(())
     });
@@ -229,10 +229,10 @@ fn a_stop_takes_less_than_a_second_and_no_restart_loses_a_record() {
 
     let (status, took) = broker.stop();
     assert!(status.success(), "stopped with {status}");
-    assert!(took < Duration::from_secs(1), "the stop took {took:?}");
+    assert!(took < Duration::from_secs(1), "shutdown took {took:?}");
     common::verify(dir.path());
 
-    // The same producer goes on with its sequences after each start.
+    // The same producer continues its sequence numbers after each restart.
     let broker = options.start_on(&address);
     assert_holds(&address, "t", PARTITIONS, &records, &places);
     add(&producer, &mut records, &mut places);
@@ -247,14 +247,14 @@ fn a_stop_takes_less_than_a_second_and_no_restart_loses_a_record() {
     assert_holds(&address, "t", PARTITIONS, &records, &places);
     let (status, took) = broker.stop_by(Signal::INT);
     assert!(status.success(), "stopped with {status}");
-    assert!(took < Duration::from_secs(1), "the stop took {took:?}");
+    assert!(took < Duration::from_secs(1), "shutdown took {took:?}");
     let broker = options.start();
-    // Nothing is left to be replayed: it was drained and checkpointed.
+    // A clean shutdown flushes and checkpoints everything, so there is nothing to replay.
     assert!(broker.block.contains(" 0 KiB replayed"), "{}", broker.block);
     broker.stop_cleanly();
 }
 
-/// Produces a hundred more.
+/// Produces 100 more records and adds them to `records` and `places`.
 fn add(
     producer: &Producer,
     records: &mut Vec<Record>,
@@ -296,7 +296,7 @@ fn a_stop_is_in_time_while_fetches_are_parked_and_records_come_in() {
     producer.outcomes(1_000);
     let (status, took) = broker.stop();
     assert!(status.success(), "stopped with {status}");
-    assert!(took < Duration::from_secs(1), "the stop took {took:?}");
+    assert!(took < Duration::from_secs(1), "shutdown took {took:?}");
     common::verify(dir.path());
 }
 
@@ -375,7 +375,7 @@ fn retention_by_time_and_by_size_deletes_and_says_so() {
         .start();
     let bootstrap = broker.bootstrap();
     let admin = Admin::new(&bootstrap);
-    // Records of 2023 are older than an hour.
+    // The records' timestamps are from 2023, so they have expired.
     admin.create("by-time", 1, &[("retention.ms", "3600000")]);
     admin.create("kept", 1, &[("retention.ms", "-1")]);
     let by_size = [
@@ -398,19 +398,19 @@ fn retention_by_time_and_by_size_deletes_and_says_so() {
     ];
     let small_batches = Producer::new(&bootstrap, &[("batch.num.messages", "2")]);
     small_batches.send_all("by-size", 1, &large);
-    eventually("old records go", || {
+    eventually("time-based retention deletes the records", || {
         (watermarks(&bootstrap, "by-time", 0).0 == 100).then_some(())
     });
-    let (start, end) = eventually("the oldest of too many go", || {
-        // What is left is less than one segment over the limit.
+    let (start, end) = eventually("size-based retention deletes the oldest records", || {
+        // Retention leaves less than one segment above the limit.
         Some(watermarks(&bootstrap, "by-size", 0)).filter(|(start, _)| *start > 190)
     });
     assert_eq!(end, 500);
     assert!(
         start <= 300,
-        "2,000,000 bytes stay, which are 200 records: {start}"
+        "200 records (2,000,000 bytes) must be retained, but the log starts at {start}"
     );
-    let left = usize::try_from(end - start).expect("few");
+    let left = usize::try_from(end - start).expect("value fits");
     let found = read_partition(&bootstrap, "by-size", 0, Offset::Beginning, left);
     assert_eq!(found.first().map(|(offset, _)| *offset), Some(start));
     assert_eq!(watermarks(&bootstrap, "kept", 0), (0, 100));
@@ -443,7 +443,8 @@ fn another_size_of_the_wal_keeps_every_record() {
     keeps_every_record(&[("--wal-size", "32MiB"), ("--wal-size", "128MiB")]);
 }
 
-/// Starts anew with each flag, after kills and stops in turn.
+/// Restarts the broker with each flag in turn, alternating kills and clean shutdowns, and checks that no record is
+/// lost.
 fn keeps_every_record(starts: &[(&str, &str)]) {
     let dir = scratch();
     let options = Options::new(dir.path());
@@ -579,7 +580,7 @@ fn the_file_that_kafka_comes_with_starts_a_broker_in_kubernetes() {
         .filter(|line| line.contains("num.io.threads"))
         .collect();
     assert!(matches!(told[..], [line] if line.starts_with("  no effect ")));
-    // As Kafka Streams 2.2 makes its topics.
+    // The topic configuration that Kafka Streams 2.2 uses.
     let configs = [
         ("segment.index.bytes", "52428800"),
         ("min.insync.replicas", "2"),

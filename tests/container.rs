@@ -1,4 +1,4 @@
-//! The broker as a container runs it: under a seccomp profile, and as process 1.
+//! Runs the broker as a container would: under a seccomp profile and as PID 1.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod common;
@@ -14,16 +14,16 @@ use rustix::process::{Pid, Signal, kill_process};
 use seccompiler::{BpfProgram, apply_filter, compile_from_json};
 use serde_json::{Value, json};
 
-/// What the thread of a test needs beyond a profile to start the broker with its output in a pipe.
+/// Extra syscalls that the test thread needs to spawn the broker with piped output.
 const TO_START_A_PROCESS: [&str; 2] = ["dup2", "dup3"];
 
-/// A seccomp profile in Docker's format, as the filters that do the same.
+/// A Docker seccomp profile, compiled to equivalent BPF filters.
 ///
-/// Of its conditions on arguments none is kept: a call that is allowed with some is allowed with all.
+/// Argument conditions are ignored: a syscall allowed with some arguments is allowed with all.
 struct Profile {
-    /// What it allows; anything else is not permitted.
+    /// The filter that allows the listed syscalls and fails all others with `EPERM`.
     allows: BpfProgram,
-    /// What it says this kernel does not have, so that callers take the older call.
+    /// The filter that fails syscalls with `ENOSYS`, so that callers fall back to older ones.
     lacks: BpfProgram,
 }
 
@@ -36,7 +36,7 @@ impl Profile {
         let rules = profile["syscalls"].as_array().expect("rules");
         let mut allowed = Vec::new();
         let mut lacking = Vec::new();
-        // Rules for who has a capability: a container's user has none.
+        // Skip rules that require a capability, because the container's user has none.
         for rule in rules
             .iter()
             .filter(|rule| rule["includes"]["caps"].is_null())
@@ -57,28 +57,28 @@ impl Profile {
         }
     }
 
-    /// Starts a broker that it binds.
+    /// Starts a broker under this profile.
     fn start(&self, options: &Options) -> Broker {
-        // A filter binds the thread that applies it and what that thread starts.
+        // A seccomp filter applies to the calling thread and the processes that it spawns.
         thread::scope(|scope| {
             let bound = scope.spawn(|| {
                 apply_filter(&self.lacks).expect("a filter");
                 apply_filter(&self.allows).expect("a filter");
                 options.start()
             });
-            bound.join().expect("it starts")
+            bound.join().expect("the broker starts")
         })
     }
 }
 
-/// What is done with the calls of these names, and with all others. Names that this machine has no call
-/// for are passed over, as container runtimes do.
+/// Compiles a filter with the action `matching` for the named syscalls and `others` for the rest. Like container
+/// runtimes, ignores names that do not exist on this architecture.
 fn filter(names: &[&str], matching: &Value, others: &Value) -> BpfProgram {
     let compiled = |names: &[&str]| {
         let rules: Vec<_> = names.iter().map(|name| json!({"syscall": name})).collect();
         let filter = json!({"match_action": matching, "mismatch_action": others, "filter": rules});
         let text = json!({"all": filter}).to_string();
-        let arch = std::env::consts::ARCH.try_into().expect("a known machine");
+        let arch = std::env::consts::ARCH.try_into().expect("a supported architecture");
         compile_from_json(text.as_bytes(), arch)
     };
     let known = names
@@ -87,11 +87,11 @@ fn filter(names: &[&str], matching: &Value, others: &Value) -> BpfProgram {
         .filter(|name| compiled(&[name]).is_ok());
     let known: Vec<_> = known.collect();
     assert!(!known.is_empty(), "{names:?}");
-    let filters = compiled(&known).expect("each alone is understood");
+    let filters = compiled(&known).expect("each syscall name compiled on its own");
     filters.into_values().next().expect("one filter")
 }
 
-/// Started, produced to, killed, started again and stopped, all of it under the profile.
+/// Starts a broker under `profile`, produces, kills and restarts it, produces again and shuts it down.
 fn lives_through_a_kill(profile: &Profile, change: impl Fn(Options) -> Options) {
     let dir = scratch();
     let options = change(Options::new(&dir.path().join("data")));
@@ -124,14 +124,14 @@ fn our_profile_allows_every_poll_mode_and_a_staging_dir() {
     }
 }
 
-/// The file is Docker's, as of github.com/moby/profiles, seccomp/v0.3.0 (Apache-2.0). It refuses io_uring.
+/// The profile is Docker's default, from github.com/moby/profiles, seccomp/v0.3.0 (Apache-2.0). It blocks io_uring.
 #[test]
 fn dockers_own_profile_is_enough() {
     let profile = Profile::read("tests/seccomp/docker-default.json");
     lives_through_a_kill(&profile, |options| options);
 }
 
-/// The one process that another has started, once it catches signals of its own.
+/// Returns the only child of `parent` once that child has installed its signal handlers.
 fn child_that_catches_signals(parent: u32) -> Option<Pid> {
     let children = fs::read_to_string(format!("/proc/{parent}/task/{parent}/children")).ok()?;
     let child: i32 = children.trim().parse().ok()?;
@@ -149,16 +149,16 @@ fn process_1_hears_a_stop_while_it_starts() {
     let dir = scratch();
     let options = Options::new(&dir.path().join("data"));
     options.start().stop_cleanly();
-    // A start waits for the process before it, so this one does not end.
+    // Hold the directory lock, so that the broker stays in startup waiting for it.
     let lock = fs::File::open(dir.path().join("data/lock")).expect("a lock file");
     lock.lock().expect("locked");
     let mut command = options.wrapped(&["unshare", "--pid", "--fork"], "127.0.0.1:0");
-    let mut runner = command.stdout(Stdio::null()).spawn().expect("it starts");
-    let broker = eventually("it catches signals", || {
+    let mut runner = command.stdout(Stdio::null()).spawn().expect("the broker starts");
+    let broker = eventually("the broker installs its signal handlers", || {
         child_that_catches_signals(runner.id())
     });
-    kill_process(broker, Signal::TERM).expect("it runs");
-    let status = runner.wait().expect("it ends");
+    kill_process(broker, Signal::TERM).expect("the broker is running");
+    let status = runner.wait().expect("the broker exits");
     assert_eq!(status.code(), Some(128 + libc::SIGTERM));
 }
 

@@ -1,4 +1,4 @@
-//! What the broker tells of itself when it is asked, and at its end.
+//! Tests the metrics that the broker reports on SIGUSR1, at shutdown and over the admin API.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod common;
@@ -23,27 +23,27 @@ fn counters_are_told_at_sigusr1_and_at_the_stop() {
     producer.send("counted", 0, 0, &Record::numbered(0));
     producer.outcomes(1)[&0].expect("acknowledged");
 
-    // An announced length that no request may have.
+    // Send a frame length above the request size limit.
     let mut mad = broker.connect();
     mad.write_all(&[0x7f, 0xff, 0xff, 0xff]).expect("sent");
     assert_eq!(mad.read(&mut [0]).expect("closed"), 0);
 
-    kill_process(broker.pid(), Signal::USR1).expect("it runs");
-    let closed = eventually("the counters", || counted(&read(), "closed_bad_request"));
+    kill_process(broker.pid(), Signal::USR1).expect("the broker is running");
+    let closed = eventually("the counters", || counted(&read(), "connections_closed_bad_request"));
     assert_eq!(closed, 1);
     assert_eq!(
-        counted(&read(), "refused_connections"),
+        counted(&read(), "connections_rejected_max_connections"),
         None,
         "zeros are not shown"
     );
-    let commits = counted(&read(), "commits").expect("some");
-    assert!(commits >= 1 && counted(&read(), "flushes").expect("some") >= 1);
+    let commits = counted(&read(), "wal_writes").expect("some");
+    assert!(commits >= 1 && counted(&read(), "wal_fsyncs").expect("some") >= 1);
 
-    // More connections than may be.
+    // Exceed `max.connections`.
     let many: Vec<_> = (0..50).map(|_| broker.connect()).collect();
-    let of_stop = || counted(&read(), "refused_connections");
+    let of_stop = || counted(&read(), "connections_rejected_max_connections");
     eventually("refusals", || {
-        kill_process(broker.pid(), Signal::USR1).expect("it runs");
+        kill_process(broker.pid(), Signal::USR1).expect("the broker is running");
         of_stop().filter(|refused| *refused >= 10)
     });
     drop(many);
@@ -51,12 +51,12 @@ fn counters_are_told_at_sigusr1_and_at_the_stop() {
     drop(producer);
     broker.stop_cleanly();
     assert!(of_stop().is_some_and(|refused| refused >= 10), "{}", read());
-    assert!(counted(&read(), "commits").expect("some") >= commits);
+    assert!(counted(&read(), "wal_writes").expect("some") >= commits);
 }
 
-/// The body of an answer of 200 to a GET of the operators' listener.
+/// Sends a GET request to the admin API, asserts status 200 and returns the body.
 fn told(at: &str, path: &str) -> String {
-    let mut stream = TcpStream::connect(at).expect("it listens");
+    let mut stream = TcpStream::connect(at).expect("the admin API is listening");
     let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).expect("sent");
     let mut answer = String::new();
@@ -66,7 +66,7 @@ fn told(at: &str, path: &str) -> String {
     body.to_owned()
 }
 
-/// The sum of a metric's samples whose labels hold `with`.
+/// Returns the sum of a metric's samples whose labels contain `with`.
 fn sum(metrics: &str, name: &str, with: &str) -> f64 {
     let series = metrics.lines().filter(|line| {
         let rest = line.strip_prefix(name);
@@ -85,7 +85,7 @@ fn operators_are_told_over_http_what_was_counted_and_where_the_time_went() {
         .block
         .lines()
         .find_map(|line| line.split_once("http://"));
-    let at = line.expect("the address is told").1.to_owned();
+    let at = line.expect("the banner shows the admin address").1.to_owned();
     assert_eq!(told(&at, "/readyz"), "ready\n");
 
     Admin::new(&broker.bootstrap()).create("told", 4, &[]);
@@ -97,15 +97,15 @@ fn operators_are_told_over_http_what_was_counted_and_where_the_time_went() {
         outcome.unwrap_or_else(|error| panic!("{number}: {error}"));
     }
 
-    // A request is recorded just after its answer has left.
+    // A request is recorded just after its response is sent, so poll for it.
     let metrics = eventually("the produces", || {
         let metrics = told(&at, "/metrics");
         let name = "tailwater_request_seconds_count";
         (sum(&metrics, name, "api=\"Produce\"") >= 1.0).then_some(metrics)
     });
-    assert!(sum(&metrics, "tailwater_commits_total", "shard") >= 1.0);
-    assert!(sum(&metrics, "tailwater_shard_work_seconds_total", "shard") > 0.0);
-    for stage in ["append", "queue", "write", "sync", "wake", "reply"] {
+    assert!(sum(&metrics, "tailwater_wal_writes_total", "shard") >= 1.0);
+    assert!(sum(&metrics, "tailwater_shard_busy_seconds_total", "shard") > 0.0);
+    for stage in ["append", "wal_queue", "wal_write", "wal_fsync", "wakeup", "response_send"] {
         let name = "tailwater_request_stage_seconds_sum";
         let took = sum(
             &metrics,
@@ -115,12 +115,12 @@ fn operators_are_told_over_http_what_was_counted_and_where_the_time_went() {
         assert!(took > 0.0, "{stage}:\n{metrics}");
     }
     let latency = told(&at, "/v1/latency?api=Produce&percentile=100");
-    for word in ["\"sync\": ", "\"percentile\": 100", "\"api\": \"Produce\""] {
+    for word in ["\"wal_fsync\": ", "\"percentile\": 100", "\"api\": \"Produce\""] {
         assert!(latency.contains(word), "{word}: {latency}");
     }
     drop(producer);
     broker.stop_cleanly();
-    assert!(TcpStream::connect(&at).is_err(), "it ends with the broker");
+    assert!(TcpStream::connect(&at).is_err(), "the admin API should stop with the broker");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The built `tailwater doctor`, on this machine as it is.
+//! Runs the built `tailwater doctor` on the current machine.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod common;
@@ -10,7 +10,7 @@ use common::{disk, scratch};
 fn doctor(arguments: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_tailwater"));
     let output = command.arg("doctor").args(arguments).output();
-    output.expect("it starts")
+    output.expect("the command runs")
 }
 
 #[test]
@@ -19,7 +19,7 @@ fn the_doctor_looks_at_everything_and_alters_nothing() {
     std::fs::write(dir.path().join("something"), "of somebody").expect("written");
     let before = disk::contents(dir.path());
     let data = dir.path().to_str().expect("a path").to_owned();
-    // A reserve that no disk leaves is a problem on any machine.
+    // No disk can satisfy this reserve, so the check fails on any machine.
     let output = doctor(&["--data-dir", &data, "--disk-reserve", "1000000TiB"]);
     let said = String::from_utf8_lossy(&output.stdout);
     assert_eq!(output.status.code(), Some(1), "{said}");
@@ -36,13 +36,13 @@ fn the_doctor_looks_at_everything_and_alters_nothing() {
 #[test]
 fn programs_are_told_the_same_as_people() {
     let dir = scratch();
-    // Not made, and looked at where it would be.
+    // A missing directory is not created; the checks apply to the location where it would be.
     let missing = dir.path().join("not/there");
     let missing = missing.to_str().expect("a path");
     let output = doctor(&["--json", "--data-dir", missing, "--shards", "1"]);
     let said = String::from_utf8_lossy(&output.stdout);
     let all: Vec<serde_json::Value> = serde_json::from_str(&said).expect("JSON");
-    let verdict = |one: &serde_json::Value| one["verdict"].as_str().map(str::to_owned);
+    let verdict = |one: &serde_json::Value| one["status"].as_str().map(str::to_owned);
     let verdicts: Vec<String> = all.iter().filter_map(verdict).collect();
     assert!(
         verdicts.len() >= 15 && verdicts.len() == all.len(),
@@ -50,8 +50,8 @@ fn programs_are_told_the_same_as_people() {
     );
     let has_problem = verdicts.iter().any(|word| word == "problem");
     assert_eq!(output.status.code(), Some(i32::from(has_problem)), "{said}");
-    // Whoever runs this has rings, or no other test would run.
+    // io_uring must be available, because other tests need it too.
     let rings = all.iter().find(|one| one["check"] == "io_uring");
-    assert!(rings.is_some_and(|one| one["verdict"] == "ok"), "{said}");
+    assert!(rings.is_some_and(|one| one["status"] == "ok"), "{said}");
     assert!(!dir.path().join("not").exists());
 }

@@ -1,5 +1,5 @@
-//! Bytes that no client sends: each gets Kafka's error or a closed connection, costs no memory
-//! to speak of, and leaves everybody else served.
+//! Malformed and hostile input. Each case must get Kafka's error code or a closed connection, use little memory, and
+//! leave other clients unaffected.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod common;
@@ -18,7 +18,7 @@ use tailwater_record::{Codec, Compression};
 
 const MIB: u64 = 1 << 20;
 
-/// A well-behaved client that keeps its connections over everything that others do.
+/// A well-behaved client that keeps its connections open throughout an attack.
 struct Witness {
     producer: Producer,
     consumer: BaseConsumer,
@@ -45,7 +45,7 @@ impl Witness {
         witness
     }
 
-    /// A record for each shard is acknowledged and read back.
+    /// Asserts that a record can be produced and consumed on each shard.
     fn is_served(&mut self) {
         for partition in 0..2 {
             let record = Record::numbered(self.seen);
@@ -62,7 +62,7 @@ impl Witness {
     }
 }
 
-/// A broker, its witness, and what it weighed before the test began.
+/// A broker under attack, a well-behaved client, and the broker's resident memory before the attack.
 struct Target {
     _dir: tempfile::TempDir,
     broker: Broker,
@@ -88,7 +88,7 @@ impl Target {
         }
     }
 
-    /// Everybody else is served, and the broker has not grown by more than `bytes`.
+    /// Asserts that the well-behaved client is served and that resident memory has grown by at most `grown_max` bytes.
     fn stands(&mut self, grown_max: u64) {
         self.witness.is_served();
         let grown = self
@@ -98,15 +98,15 @@ impl Target {
         assert!(grown <= grown_max, "grew by {} KiB", grown / 1024);
     }
 
-    /// Sends bytes on a connection of their own and reads all that comes until it is closed.
+    /// Sends `bytes` on a new connection and returns everything received until it closes.
     fn answer_to(&self, bytes: &[u8]) -> Vec<u8> {
         raw::send_and_finish(self.broker.connect(), bytes)
     }
 
-    /// What this broker advertises.
+    /// Returns the APIs and version ranges that the broker advertises.
     fn apis(&self) -> Vec<(i16, i16, i16)> {
         let asked = raw::request(raw::API_VERSIONS, 0, 1, &[]);
-        let answer = raw::call(&mut self.broker.connect(), &asked).expect("an answer");
+        let answer = raw::call(&mut self.broker.connect(), &asked).expect("a response");
         let (error, apis) = raw::api_versions(&answer);
         assert_eq!(error, 0);
         assert!(apis.len() > 10, "{apis:?}");
@@ -119,7 +119,7 @@ fn lengths_that_no_request_has_close_the_connection() {
     let mut target = Target::new();
     let too_long = 100 * 1024 * 1024 + 1;
     for length in [-1, i32::MIN, i32::MIN + 1, i32::MAX, too_long, 0, 1, 7] {
-        // The connection stays open from this side: the broker has to close it.
+        // The client keeps the connection open, so the broker must close it.
         let mut stream = target.broker.connect();
         stream.write_all(&length.to_be_bytes()).expect("sent");
         stream.write_all(&[0; 7]).expect("sent");
@@ -144,19 +144,19 @@ fn unknown_apis_and_versions_are_told_apart() {
     for version in [99, i16::MAX, -1] {
         let mut stream = target.broker.connect();
         let asked = raw::request(raw::API_VERSIONS, version, 77, b"\x00anything");
-        let answer = raw::call(&mut stream, &asked).expect("an answer");
+        let answer = raw::call(&mut stream, &asked).expect("a response");
         let (error, apis) = raw::api_versions(&answer);
         assert_eq!(
             (raw::correlation(&answer), error),
             (77, raw::UNSUPPORTED_VERSION)
         );
-        // The client learns what to ask instead, and may do so on the same connection.
+        // The response lists the supported versions, and the client can retry on the same connection.
         assert!(
             apis.iter().any(|(api, ..)| *api == raw::API_VERSIONS),
             "{apis:?}"
         );
         let again = raw::call(&mut stream, &raw::request(raw::API_VERSIONS, 0, 78, &[]));
-        assert_eq!(raw::api_versions(&again.expect("an answer")).0, 0);
+        assert_eq!(raw::api_versions(&again.expect("a response")).0, 0);
     }
     target.stands(8 * MIB);
 }
@@ -185,7 +185,7 @@ fn four_bytes_of_metadata_do_not_end_the_process() {
     target.stands(8 * MIB);
 }
 
-/// Every API and version, each with a header of either kind.
+/// Returns a request header for every API and version, in both flexible and non-flexible form.
 fn each_version(apis: &[(i16, i16, i16)]) -> impl Iterator<Item = (i16, i16, Vec<u8>)> {
     let versions = apis
         .iter()
@@ -211,7 +211,7 @@ fn bodies_cut_short_are_answered_or_closed_at_every_version() {
             target.answer_to(&raw::frame(&bytes));
         }
     }
-    // Headers cut short, too.
+    // Also send truncated headers.
     for end in 0..16 {
         let header = raw::header(raw::METADATA, 9, 1, true);
         target.answer_to(&raw::frame(&header[..end.min(header.len())]));
@@ -245,19 +245,19 @@ fn random_bytes_do_no_harm() {
     let apis = target.apis();
     let mut numbers = Numbers(0x7a11_3a7e);
     for round in 0..1_500 {
-        let count = usize::try_from(numbers.below(300)).expect("small");
+        let count = usize::try_from(numbers.below(300)).expect("value fits");
         let mut bytes = match round % 3 {
             0 => Vec::new(),
             _ => {
-                let at = usize::try_from(numbers.below(apis.len() as u64)).expect("small");
+                let at = usize::try_from(numbers.below(apis.len() as u64)).expect("value fits");
                 let (api, least, most) = apis[at];
                 let span = u64::try_from(most - least + 1).expect("a range");
-                let version = least + i16::try_from(numbers.below(span)).expect("small");
+                let version = least + i16::try_from(numbers.below(span)).expect("value fits");
                 raw::header(api, version, 1, round % 3 == 1)
             }
         };
         bytes.extend(numbers.bytes(count));
-        // One in four without even a length of its own.
+        // Omit the length prefix from one in four inputs.
         let bytes = if round % 4 == 0 {
             bytes
         } else {
@@ -279,7 +279,7 @@ fn half_a_frame_costs_what_was_sent_of_it() {
         stream.write_all(&vec![0; sent]).expect("sent");
         stream
     };
-    // Six gigabytes announced at once.
+    // Declare 6 GB of frames in total.
     let open: Vec<TcpStream> = (0..64)
         .map(|_| half(&target.broker, 100_000_000, 1_000))
         .collect();
@@ -301,13 +301,13 @@ fn a_thousand_connections_leave_nothing_behind() {
         let mut stream = target.broker.connect();
         match number % 4 {
             0 => {}
-            1 => drop(raw::call(&mut stream, &asked).expect("an answer")),
+            1 => drop(raw::call(&mut stream, &asked).expect("a response")),
             2 => stream.write_all(&asked[..5]).expect("sent"),
             _ => open.push(stream),
         }
     }
     for stream in &mut open {
-        raw::call(stream, &asked).expect("an answer");
+        raw::call(stream, &asked).expect("a response");
     }
     assert!(target.broker.descriptors() >= before + open.len());
     drop(open);
@@ -334,7 +334,7 @@ fn readers_that_never_read_are_bounded() {
         })
         .collect();
     Producer::new(&bootstrap, &settings).send_all("large", 2, &large);
-    // Some 70 GB are asked for.
+    // Request about 70 GB in total.
     let ask = raw::fetch("large", 0, 0, 0).repeat(50);
     let ask_other = raw::fetch("large", 1, 0, 0).repeat(50);
     let mut slow = Vec::new();
@@ -349,8 +349,8 @@ fn readers_that_never_read_are_bounded() {
     for _ in 0..20 {
         target.stands(200 * MIB);
     }
-    // They find everything in order when they read at last.
-    let answer = raw::read_frame(&mut slow[0]).expect("an answer");
+    // A slow client still gets a valid response when it finally reads.
+    let answer = raw::read_frame(&mut slow[0]).expect("a response");
     assert_eq!(raw::fetch_error(&answer, "large"), 0);
     drop(slow);
     target.stands(200 * MIB);
@@ -360,7 +360,7 @@ fn readers_that_never_read_are_bounded() {
 fn a_compression_bomb_gets_an_error_and_no_memory() {
     let mut target = Target::new();
     Admin::new(&target.broker.bootstrap()).create("t", 2, &[]);
-    // One record whose value is 256 MiB of zeros, and zeros that are no records at all.
+    // Two payloads: one record with a value of 256 MiB of zeros, and raw zeros that are not records.
     let value = 256usize << 20;
     let record = zigzag_record(value);
     let zeros = vec![0; value];
@@ -369,21 +369,21 @@ fn a_compression_bomb_gets_an_error_and_no_memory() {
             let batch = raw::batch_of_payload(Compression::of(codec), payload);
             assert!(
                 batch.len() < 1_000_000,
-                "it fits a request: {}",
+                "the batch must fit in a request: {} bytes",
                 batch.len()
             );
             let mut stream = target.broker.connect();
             let asked = raw::produce("t", 0, -1, &batch);
-            let answer = raw::call(&mut stream, &asked).expect("an answer");
+            let answer = raw::call(&mut stream, &asked).expect("a response");
             assert_ne!(raw::produce_error(&answer, "t"), 0, "{}", codec.name());
         }
         target.stands(24 * MIB);
     }
 }
 
-/// A record of the v2 format with a value of that many zeros.
+/// Returns a v2 record whose value is `value` zero bytes.
 fn zigzag_record(value: usize) -> Vec<u8> {
-    // Attributes, timestamp delta, offset delta, no key.
+    // Attributes, timestamp delta, offset delta and a null key.
     let mut body = vec![0, 0, 0, 1];
     varint(&mut body, value);
     body.resize(body.len() + value, 0);
@@ -420,7 +420,7 @@ fn batches_that_lie_are_refused_by_kafkas_codes() {
     let garbage = raw::batch_of_payload(Compression::of(Codec::None), &[0xff; 40]);
     let large = raw::batch(&vec![1; 1_100_000]);
     let cases: BTreeMap<&str, (&str, i32, Vec<u8>, i16)> = BTreeMap::from([
-        ("a good one", ("t", 0, good.clone(), 0)),
+        ("valid batch", ("t", 0, good.clone(), 0)),
         (
             "a wrong checksum",
             ("t", 0, with(good.len() - 2, b'x'), CORRUPT_MESSAGE),
@@ -428,21 +428,21 @@ fn batches_that_lie_are_refused_by_kafkas_codes() {
         ("magic 1", ("t", 0, with(16, 1), INVALID_RECORD)),
         ("magic 9", ("t", 0, with(16, 9), CORRUPT_MESSAGE)),
         (
-            "cut short",
+            "truncated batch",
             ("t", 0, good[..good.len() - 3].to_vec(), INVALID_RECORD),
         ),
         (
-            "garbage under a right checksum",
+            "garbage with a valid checksum",
             ("t", 0, garbage, INVALID_RECORD),
         ),
         ("two batches", ("t", 0, good.repeat(2), INVALID_RECORD)),
-        ("a large one", ("t", 0, large, MESSAGE_TOO_LARGE)),
+        ("oversized batch", ("t", 0, large, MESSAGE_TOO_LARGE)),
         (
             "no such partition",
             ("t", 5, good.clone(), UNKNOWN_TOPIC_OR_PARTITION),
         ),
         (
-            "no partition at all",
+            "negative partition",
             ("t", -1, good.clone(), UNKNOWN_TOPIC_OR_PARTITION),
         ),
     ]);
@@ -455,14 +455,14 @@ fn batches_that_lie_are_refused_by_kafkas_codes() {
     const OFFSET_OUT_OF_RANGE: i16 = 1;
     for offset in [-5, 2, i64::MAX] {
         let answer =
-            raw::call(&mut stream, &raw::fetch("t", 0, offset, 60_000)).expect("an answer");
+            raw::call(&mut stream, &raw::fetch("t", 0, offset, 60_000)).expect("a response");
         assert_eq!(
             raw::fetch_error(&answer, "t"),
             OFFSET_OUT_OF_RANGE,
             "offset {offset}"
         );
     }
-    let answer = raw::call(&mut stream, &raw::fetch("t", 7, 0, 60_000)).expect("an answer");
+    let answer = raw::call(&mut stream, &raw::fetch("t", 7, 0, 60_000)).expect("a response");
     assert_eq!(raw::fetch_error(&answer, "t"), UNKNOWN_TOPIC_OR_PARTITION);
     target.stands(16 * MIB);
 }
@@ -473,23 +473,23 @@ fn a_failed_request_without_an_answer_closes_the_connection() {
     Admin::new(&target.broker.bootstrap()).create("t", 1, &[]);
     let mut bad = raw::batch(b"a value");
     *bad.last_mut().expect("bytes") ^= 1;
-    // The connection stays open from this side.
+    // The client keeps the connection open, so the broker must close it.
     let mut stream = target.broker.connect();
     stream
         .write_all(&raw::produce("t", 0, 0, &bad))
         .expect("sent");
     assert_eq!(raw::read_to_close(&mut stream), b"");
-    // A good one is not answered, and what comes after it is.
+    // A valid acks=0 produce gets no response, but the next request does.
     let mut stream = target.broker.connect();
     stream
         .write_all(&raw::produce("t", 0, 0, &raw::batch(b"a value")))
         .expect("sent");
     let answer = raw::call(&mut stream, &raw::request(raw::API_VERSIONS, 0, 9, &[]));
-    assert_eq!(raw::correlation(&answer.expect("an answer")), 9);
+    assert_eq!(raw::correlation(&answer.expect("a response")), 9);
     target.stands(8 * MIB);
 }
 
-/// Whether the broker serves a connection, rather than close it at once.
+/// Opens a connection and returns it if the broker serves it instead of closing it.
 fn is_let_in(broker: &Broker) -> Option<TcpStream> {
     let mut stream = broker.connect();
     let answer = raw::call(&mut stream, &raw::request(raw::API_VERSIONS, 0, 1, &[]));
@@ -502,14 +502,14 @@ fn connections_are_limited_in_all_and_for_each_address() {
         let dir = scratch();
         let broker = Options::new(dir.path()).set(key, "3").start();
         let mut open: Vec<_> = (0..3)
-            .map(|_| is_let_in(&broker).expect("let in"))
+            .map(|_| is_let_in(&broker).expect("the connection is accepted"))
             .collect();
         for _ in 0..5 {
-            assert!(is_let_in(&broker).is_none(), "{key}: one too many");
+            assert!(is_let_in(&broker).is_none(), "{key}: a connection over the limit was accepted");
         }
         open.pop();
-        open.push(eventually("the next is let in", || is_let_in(&broker)));
-        assert!(is_let_in(&broker).is_none(), "{key}: one too many again");
+        open.push(eventually("a new connection is accepted", || is_let_in(&broker)));
+        assert!(is_let_in(&broker).is_none(), "{key}: the limit was exceeded after a slot was reused");
     }
 }
 
@@ -529,11 +529,11 @@ fn an_idle_connection_is_closed_and_a_waiting_fetch_is_not_idle() {
     for mut idle in [broker.connect(), half] {
         assert_eq!(raw::read_to_close(&mut idle), b"");
     }
-    // The fetch began to wait before those connections were made, and outlives them.
+    // The waiting fetch is older than the idle connections that were closed, and must still be open.
     let mut stream = broker.connect();
     let asked = raw::produce("t", 0, -1, &raw::batch(b"a value"));
     raw::call(&mut stream, &asked).expect("acknowledged");
-    let answer = raw::read_frame(&mut waiting).expect("the fetch is answered");
+    let answer = raw::read_frame(&mut waiting).expect("a fetch response");
     assert_eq!(raw::fetch_error(&answer, "t"), 0);
 }
 
@@ -545,11 +545,11 @@ fn the_largest_request_is_configured() {
         .start();
     let of = |bytes: usize| {
         let header = raw::header(raw::API_VERSIONS, 0, 1, false).len();
-        // Bytes behind a body are ignored, as by Kafka.
+        // Like Kafka, the broker ignores bytes after the request body.
         raw::request(raw::API_VERSIONS, 99, 1, &vec![0; bytes - header])
     };
     let mut stream = broker.connect();
-    let answer = raw::call(&mut stream, &of(10_000)).expect("the largest is answered");
+    let answer = raw::call(&mut stream, &of(10_000)).expect("a request at the limit gets a response");
     assert_eq!(raw::api_versions(&answer).0, raw::UNSUPPORTED_VERSION);
     let mut stream = broker.connect();
     let _ = stream.write_all(&of(10_001));
@@ -585,7 +585,7 @@ fn each_connection_closed_for_what_it_sent_is_one_line_at_debug() {
             .count()
     };
     for port in &bad_ports {
-        eventually("its line", || (lines_of(port) > 0).then_some(()));
+        eventually("a log line for the connection", || (lines_of(port) > 0).then_some(()));
     }
     broker.stop_cleanly();
     assert_eq!(bad_ports.iter().map(lines_of).collect::<Vec<_>>(), [1; 20]);

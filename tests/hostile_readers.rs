@@ -1,5 +1,5 @@
-//! A thousand readers that ask and never read: what the broker weighs stays within `--memory` and
-//! a little for each connection, and a consumer that reads goes on reading.
+//! A thousand clients send requests and never read the responses. The broker's resident memory must stay within
+//! `--memory` plus a small overhead per connection, and a normal consumer must keep making progress.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod common;
@@ -19,8 +19,8 @@ use tailwater_client::Frame;
 const MIB: u64 = 1 << 20;
 const MEMORY_BYTES: u64 = 64 * MIB;
 
-/// What a connection may cost beside `--memory`: its task, buffers of the allocator, what is
-/// written in `docs/decisions/flags.md`.
+/// The allowed memory per connection outside `--memory`, for its task and allocator buffers. See
+/// `docs/decisions/flags.md`.
 const CONNECTION_BYTES: u64 = 32 * 1024;
 
 const READERS: usize = 1_000;
@@ -43,7 +43,7 @@ fn fill(bootstrap: &str, topic: &str) {
     Producer::new(bootstrap, &settings).send_all(topic, 2, &records);
 }
 
-/// A consumer that reads the whole topic again and again.
+/// A consumer that reads the whole topic repeatedly.
 struct Reader {
     consumer: BaseConsumer,
     topic: &'static str,
@@ -55,7 +55,7 @@ impl Reader {
         Self { consumer, topic }
     }
 
-    /// The longest that a record was waited for.
+    /// Reads the whole topic and returns the longest wait for a record.
     fn read_all(&self) -> Duration {
         let mut from = TopicPartitionList::new();
         for partition in 0..2 {
@@ -67,7 +67,7 @@ impl Reader {
         for read in 0..RECORDS {
             let asked = Instant::now();
             let message = self.consumer.poll(DEADLINE);
-            let message = message.unwrap_or_else(|| panic!("record {read} never came"));
+            let message = message.unwrap_or_else(|| panic!("record {read} was not received"));
             assert_eq!(message.expect("readable").payload_len(), 900_000);
             longest = longest.max(asked.elapsed());
         }
@@ -75,14 +75,14 @@ impl Reader {
     }
 }
 
-/// Connections that ask for more than anybody holds, at offsets all over the topic.
+/// Opens connections that pipeline fetches from offsets across the topic, far more than fits in memory, and never read.
 fn never_read(broker: &Broker, topic: &str) -> Vec<TcpStream> {
     let connect = |number: usize| {
         let mut stream = broker.connect();
         let asks: Vec<u8> = (0..20)
             .flat_map(|ask| {
                 let offset = (number * 7 + ask * 3) % (RECORDS / 2);
-                let offset = i64::try_from(offset).expect("small");
+                let offset = i64::try_from(offset).expect("value fits");
                 raw::fetch(topic, i32::from(number % 2 == 1), offset, 0)
             })
             .collect();
@@ -108,7 +108,7 @@ fn a_thousand_readers_that_never_read_hold_no_more_than_the_budget_and_starve_no
     let peak = watched.peak();
     let bound = before + MEMORY_BYTES + READERS as u64 * CONNECTION_BYTES;
     println!(
-        "resident: {} MiB at the start, {} with full caches, {} at most under attack (bound {}); \
+        "resident: {} MiB at startup, {} with full caches, {} at most under attack (limit {}); \
          longest wait for a record: {alone:?} alone, {attacked:?} under attack",
         before / MIB,
         full / MIB,
@@ -117,26 +117,26 @@ fn a_thousand_readers_that_never_read_hold_no_more_than_the_budget_and_starve_no
     );
     assert!(
         peak <= bound,
-        "{} MiB, bound {} MiB",
+        "{} MiB, limit {} MiB",
         peak / MIB,
         bound / MIB
     );
     drop(stuck);
     let left = before + MEMORY_BYTES;
     let mut last = 0;
-    eventually("the memory comes back", || {
+    eventually("the memory is released", || {
         last = broker.resident_bytes();
         (last <= left).then_some(())
     });
-    println!("{} MiB after they have gone", last / MIB);
+    println!("{} MiB after the clients disconnected", last / MIB);
     reader.read_all();
     broker.stop_cleanly();
 }
 
-/// As many topics as make a Metadata answer of some 300 kB.
+/// Enough topics for a Metadata response of about 300 kB.
 const TOPICS: usize = 1_000;
 
-/// Makes topics with names as long as they may be.
+/// Creates topics with names close to the maximum length.
 fn many_topics(broker: &Broker) {
     let body = (0..TOPICS).fold(Frame::bare().count(TOPICS), |body, number| {
         let body = body.text(&format!("{number:x>240}"));
@@ -144,10 +144,10 @@ fn many_topics(broker: &Broker) {
     });
     let body = body.i32(30_000).i8(0).end();
     let mut stream = broker.connect();
-    raw::call(&mut stream, &raw::request(19, 2, 1, &body)).expect("an answer");
+    raw::call(&mut stream, &raw::request(19, 2, 1, &body)).expect("a response");
 }
 
-/// A Metadata request of version 8 for all topics.
+/// Builds a Metadata v8 request for all topics.
 fn all_topics() -> Vec<u8> {
     let mut body = (-1i32).to_be_bytes().to_vec();
     body.extend([0; 3]);
@@ -170,21 +170,21 @@ fn metadata_that_nobody_reads_holds_no_more_than_the_budget_and_starves_nobody()
     let stuck: Vec<TcpStream> = (0..500).map(connect).collect();
     let mut reader = broker.connect();
     for _ in 0..20 {
-        let answer = raw::call(&mut reader, &all_topics()).expect("an answer");
+        let answer = raw::call(&mut reader, &all_topics()).expect("a response");
         assert!(answer.len() > TOPICS * 240, "{} bytes", answer.len());
     }
     let peak = watched.peak();
-    // A quarter of the memory, two answers under way a shard, and a little for each connection.
+    // Allow a quarter of `--memory`, two in-flight responses per shard, and the per-connection overhead.
     let bound = before + MEMORY_BYTES / 4 + 8 * MIB + 500 * CONNECTION_BYTES;
     println!(
-        "resident: {} MiB before, {} at most under attack (bound {})",
+        "resident: {} MiB before, {} at most under attack (limit {})",
         before / MIB,
         peak / MIB,
         bound / MIB,
     );
     assert!(
         peak <= bound,
-        "{} MiB, bound {} MiB",
+        "{} MiB, limit {} MiB",
         peak / MIB,
         bound / MIB
     );

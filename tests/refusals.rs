@@ -1,4 +1,4 @@
-//! What a start refuses: one clear sentence, a status that is not zero, and nothing altered.
+//! Startup errors. Each must print one clear message, exit with a nonzero status and leave all files unchanged.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod common;
@@ -15,7 +15,7 @@ use common::{Options, eventually, finish, said_by_itself, scratch};
 use seccompiler::{BpfProgram, SeccompAction, SeccompFilter, apply_filter};
 use tempfile::TempDir;
 
-/// A scratch directory with a data directory in it that a broker has stopped on.
+/// A scratch directory containing a data directory from a cleanly stopped broker.
 struct LivedIn {
     dir: TempDir,
     data: PathBuf,
@@ -39,12 +39,13 @@ impl LivedIn {
         Options::new(&self.data)
     }
 
-    /// A start as told is refused, and everything in the scratch directory stays as it is.
+    /// Asserts that startup with `options` fails with a message containing all of `says`, and changes nothing in the
+    /// scratch directory.
     fn refuses(&self, options: &Options, says: &[&str]) {
         refuses(self.dir.path(), options.command("127.0.0.1:0"), says);
     }
 
-    /// After what was refused, an ordinary start still serves.
+    /// Asserts that a normal startup still works after the failed ones.
     fn still_serves(&self) {
         let broker = self.options().start();
         assert_eq!(produce_one(&broker.bootstrap(), "t", "another").0, 0);
@@ -78,12 +79,12 @@ fn a_damaged_root_file() {
     let good = fs::read(&root).expect("a root file");
     for position in [0, header::VERSION, 24, 45, 60, 2_000, header::CRC + 3] {
         disk::flip(&root, position);
-        lived.refuses(&lived.options(), &["root", "damaged"]);
+        lived.refuses(&lived.options(), &["root", "is corrupt"]);
         disk::flip(&root, position);
     }
     for bytes in [&good[..0], &good[..100], &vec![0; good.len()]] {
         fs::write(&root, bytes).expect("written");
-        lived.refuses(&lived.options(), &["root", "damaged"]);
+        lived.refuses(&lived.options(), &["root", "is corrupt"]);
     }
     fs::write(&root, &good).expect("written");
     lived.still_serves();
@@ -136,7 +137,7 @@ fn another_node_id() {
 #[test]
 fn a_wal_that_is_gone() {
     let lived = LivedIn::new();
-    // Killed, so that the log has what nothing else has.
+    // Kill the broker, so that some data exists only in the WAL.
     let broker = lived.options().start();
     produce_one(
         &broker.bootstrap(),
@@ -182,7 +183,7 @@ fn another_wal_directory() {
         .start()
         .stop_cleanly();
 
-    // And one whose log is inside cannot be given one outside.
+    // A data directory with an internal WAL cannot be started with an external one.
     let inside = LivedIn::new();
     let outside = inside.dir.path().join("outside");
     let told = inside
@@ -198,14 +199,14 @@ fn a_second_process_on_the_same_directory() {
     let data = dir.path().join("data");
     let mut first = Options::new(&data).start();
     produce_one(&first.bootstrap(), "t", "a value");
-    // The first fills its next WAL files in the background for a while.
+    // Wait until the first broker has finished preallocating WAL files in the background.
     let written = || {
         let io = fs::read_to_string(format!("/proc/{}/io", first.pid().as_raw_nonzero()));
-        let io = io.expect("what a process of ours has written");
+        let io = io.expect("the broker's I/O statistics");
         let line = io.lines().find(|line| line.starts_with("write_bytes"));
-        line.expect("the kernel tells").to_owned()
+        line.expect("a write_bytes line").to_owned()
     };
-    eventually("the first is quiet", || {
+    eventually("the first broker stops writing", || {
         let before = written();
         std::thread::park_timeout(std::time::Duration::from_millis(300));
         (written() == before).then_some(())
@@ -230,7 +231,7 @@ fn a_start_that_waits_for_the_process_before_says_so() {
         drop(lock);
     });
     let broker = lived.options().start();
-    holder.join().expect("it ends");
+    holder.join().expect("the thread finishes");
     assert!(broker.block.contains("; waited "), "{}", broker.block);
     broker.stop_cleanly();
 }
@@ -239,7 +240,7 @@ fn a_start_that_waits_for_the_process_before_says_so() {
 fn without_a_place_for_rings_a_start_says_so_and_acks_1_waits_for_its_write() {
     let lived = LivedIn::new();
     let broker = lived.options().flag("--staging-dir", "/proc").start();
-    let says = "staging   none: acks=1 waits for its write";
+    let says = "staging   none: acks=1 waits for the WAL write";
     assert!(broker.block.contains(says), "{}", broker.block);
     assert_eq!(produce_one(&broker.bootstrap(), "t", "another"), (0, 1));
     broker.stop_cleanly();
@@ -269,7 +270,7 @@ fn a_file_system_without_direct_io() {
     let dir = scratch();
     let (data, ram) = (dir.path().join("data"), dir.path().join("ram"));
     fs::create_dir(&ram).expect("made");
-    // The mount ends with its namespace; what is on it is listed before.
+    // The mount disappears with its namespace, so the script lists its contents before exiting.
     let script =
         r#"mount -t ramfs ramfs "$0" && "$@"; status=$?; find "$0" -mindepth 1 >&2; exit $status"#;
     let ram_name = ram.to_str().expect("text");
@@ -291,7 +292,7 @@ fn an_engine_that_was_chosen_and_is_refused_its_io_uring() {
         let before = contents(lived.dir.path());
         let options = lived.options().flag("--engine", "uring");
         let command = options.command("127.0.0.1:0");
-        // A filter binds the thread that applies it and what that thread starts.
+        // A seccomp filter applies to the calling thread and the processes that it spawns.
         let ended = std::thread::spawn(move || {
             apply_filter(&without_io_uring(errno)).expect("a filter");
             finish(command)
@@ -311,7 +312,7 @@ fn without_io_uring(errno: i32) -> BpfProgram {
     ];
     let rules: BTreeMap<_, _> = calls.map(|call| (call, Vec::new())).into();
     let errno = SeccompAction::Errno(u32::try_from(errno).expect("positive"));
-    let arch = std::env::consts::ARCH.try_into().expect("a known machine");
+    let arch = std::env::consts::ARCH.try_into().expect("a supported architecture");
     let filter = SeccompFilter::new(rules, SeccompAction::Allow, errno, arch).expect("a filter");
     filter.try_into().expect("a program")
 }
@@ -341,7 +342,7 @@ fn cores_that_are_not_there() {
     let lived = LivedIn::new();
     lived.refuses(
         &lived.options().flag("--cpus", "4000"),
-        &["cpus", "core 4000"],
+        &["cpus", "CPU 4000"],
     );
     lived.refuses(
         &lived.options().flag("--cpus", "0,0"),
@@ -352,7 +353,7 @@ fn cores_that_are_not_there() {
         .options()
         .flag("--cpus", "1")
         .wrapped(&none, "127.0.0.1:0");
-    refuses(lived.dir.path(), command, &["core 1"]);
+    refuses(lived.dir.path(), command, &["CPU 1"]);
 }
 
 #[test]
@@ -366,10 +367,10 @@ fn shards_that_spin_on_one_core() {
         };
         options.flag("--shards", shards)
     };
-    let says = ["shards", "poll spin", "a core of its own"];
+    let says = ["shards", "poll spin", "its own CPU"];
     lived.refuses(&spins(None, "256"), &says);
     lived.refuses(&spins(Some("0"), "2"), &says);
-    // Shards that park may take turns.
+    // Shards that park when idle may share a CPU.
     let broker = lived
         .options()
         .flag("--cpus", "0")
@@ -389,7 +390,7 @@ fn more_connections_than_open_files() {
     refuses(
         lived.dir.path(),
         limited("200", &lived.options()),
-        &["max.connections", "open files, 200", "leaves no room"],
+        &["max.connections", "open file limit of 200", "too low"],
     );
     lived.still_serves();
 }
@@ -437,8 +438,8 @@ fn values_that_cannot_be() {
     for (flag, value, says) in [
         ("--wal-size", "1MiB", "at least 32 MiB"),
         ("--wal-size", "much", "256MiB"),
-        ("--commit-size", "1KiB", "from 16KiB to 512KiB"),
-        ("--commits-in-flight", "0", "from 1 to 4"),
+        ("--wal-batch-size", "1KiB", "from 16KiB to 512KiB"),
+        ("--wal-max-in-flight", "0", "from 1 to 4"),
         ("--memory", "1KiB", "at least 32 MiB"),
         ("--disk-reserve", "-1", "size"),
         ("--node-id", "x", "whole number"),
@@ -449,15 +450,15 @@ fn values_that_cannot_be() {
         ("--spin-us", "0", "whole number"),
         ("--engine", "tokio", "uring, glommio, epoll"),
         ("--advertise", "here", "HOST:PORT"),
-        ("--advertise", "SSL://h:9092", "there is no listener SSL"),
+        ("--advertise", "SSL://h:9092", "no listener is named SSL"),
         ("--advertise", "0.0.0.0:9092", "no client can connect"),
-        ("--advertise", "broker one:9092", "`broker one` has ` `"),
+        ("--advertise", "broker one:9092", "`broker one` contains ` `"),
         ("--advertise", "::1", "`[::1]:9092`"),
         ("--advertise", "h:99999", "from 0 to 65535"),
-        ("--admin", "nowhere.invalid:9644", "is not found"),
+        ("--admin", "nowhere.invalid:9644", "cannot be resolved"),
         ("--admin", ":9644", "0.0.0.0"),
     ] {
-        // As `--flag=value`, so that a value may begin with a dash.
+        // Use `--flag=value`, so that the value can start with a dash.
         let mut options = lived.options().flag(flag, value);
         options.flags.truncate(options.flags.len() - 2);
         options.flags.push(format!("{flag}={value}"));
@@ -471,7 +472,7 @@ fn values_that_cannot_be() {
     refuses(
         lived.dir.path(),
         lived.options().command("nowhere.invalid:9092"),
-        &["listen", "host `nowhere.invalid` is not found"],
+        &["listen", "host `nowhere.invalid` cannot be resolved"],
     );
     for (key, value) in [
         ("num.partitions", "0"),

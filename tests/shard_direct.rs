@@ -1,5 +1,5 @@
-//! Shard-direct routing with librdkafka: the client finds the right shard by itself, through
-//! restarts with another number of shards; and what a start refuses of it.
+//! Shard-direct routing with librdkafka: clients reach the right shard by themselves, also across restarts with a
+//! different shard count. Also covers invalid shard-direct settings.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod common;
@@ -25,9 +25,9 @@ fn direct(dir: &Path, shards: &str) -> Options {
         .flag("--shard-direct", "true")
 }
 
-/// The first of some free ports, below those that connections are made from.
+/// Returns the first of `count` consecutive free ports below the ephemeral port range.
 fn ports_in_a_row(count: u16) -> u16 {
-    let first = 20_000 + u16::try_from(std::process::id() % 1_500).expect("small") * 8;
+    let first = 20_000 + u16::try_from(std::process::id() % 1_500).expect("value fits") * 8;
     let free = |base: &u16| {
         let taken = (*base..base + count).map(|port| TcpListener::bind(("127.0.0.1", port)));
         taken.collect::<Result<Vec<_>, _>>().is_ok()
@@ -37,7 +37,7 @@ fn ports_in_a_row(count: u16) -> u16 {
 }
 
 fn partition_of(number: usize) -> i32 {
-    i32::try_from(number).expect("few") % PARTITIONS
+    i32::try_from(number).expect("value fits") % PARTITIONS
 }
 
 fn send(producer: &Producer, numbers: std::ops::Range<usize>) {
@@ -51,7 +51,7 @@ fn send(producer: &Producer, numbers: std::ops::Range<usize>) {
     }
 }
 
-/// A member of a group that reads what is there and commits it.
+/// Consumes `count` records as a group member and commits the offsets.
 fn read_in_group(bootstrap: &str, protocol: &str, count: usize) {
     let group = format!("group-{protocol}");
     let consumer: BaseConsumer = ClientConfig::new()
@@ -77,7 +77,7 @@ fn read_in_group(bootstrap: &str, protocol: &str, count: usize) {
         .expect("committed");
 }
 
-/// Produces, reads by assignment and in groups; then what the broker has counted, by name.
+/// Produces, then consumes by assignment and in groups. Returns a lookup function for the broker's counters.
 fn counted_after_use(options: Options, dir: &Path) -> impl Fn(&str) -> Option<u64> {
     let log = dir.join("log");
     let broker = options.log(&log, "tailwater::counters=info").start();
@@ -93,10 +93,10 @@ fn counted_after_use(options: Options, dir: &Path) -> impl Fn(&str) -> Option<u6
     for protocol in ["classic", "consumer"] {
         read_in_group(&bootstrap, protocol, 90);
     }
-    kill_process(broker.pid(), Signal::USR1).expect("it runs");
+    kill_process(broker.pid(), Signal::USR1).expect("the broker is running");
     let told = eventually("the counters", || {
         let told = fs::read_to_string(&log).expect("a log");
-        counted(&told, "commits").map(|_| told)
+        counted(&told, "wal_writes").map(|_| told)
     });
     broker.stop_cleanly();
     move |name| counted(&told, name)
@@ -106,17 +106,17 @@ fn counted_after_use(options: Options, dir: &Path) -> impl Fn(&str) -> Option<u6
 fn no_request_crosses_over_when_clients_know_the_shards_and_some_do_when_not() {
     let dir = scratch();
     let counted = counted_after_use(direct(dir.path(), "3"), dir.path());
-    assert_eq!(counted("mesh_requests"), None, "zeros are not shown");
+    assert_eq!(counted("cross_shard_requests"), None, "zeros are not shown");
     let dir = scratch();
     let as_one = Options::new(&dir.path().join("data")).flag("--shards", "3");
     let counted = counted_after_use(as_one, dir.path());
-    assert!(counted("mesh_requests").is_some_and(|requests| requests > 10));
+    assert!(counted("cross_shard_requests").is_some_and(|requests| requests > 10));
 }
 
 #[test]
 fn a_client_follows_its_partitions_when_the_number_of_shards_changes() {
     let dir = scratch();
-    // Clients come back to the ports that they know, so these stay.
+    // Use fixed ports, because clients reconnect to the ports that they know.
     let base = ports_in_a_row(3).to_string();
     let on_ports = |shards| direct(dir.path(), shards).flag("--shard-port-base", &base);
     let first = on_ports("3").start();
@@ -138,7 +138,7 @@ fn a_client_follows_its_partitions_when_the_number_of_shards_changes() {
     assert_eq!(block(&second), 2, "{}", second.block);
     send(&producer, 45..90);
     second.stop_cleanly();
-    // And as one broker: the shards' ports are gone, so clients bootstrap anew.
+    // Restart without shard-direct. The shard ports are gone, so clients must bootstrap again.
     let third = Options::new(&dir.path().join("data")).start_on(&listen);
     drop(producer);
     let producer = Producer::new(&listen, &settings);
@@ -169,16 +169,16 @@ fn what_cannot_be_lived_by_is_refused_in_one_sentence() {
         for word in says {
             assert!(said.contains(word), "{word:?} is missing in: {said}");
         }
-        assert!(!dir.path().join("data").exists(), "nothing was made");
+        assert!(!dir.path().join("data").exists(), "the data directory must not be created");
     };
     let on = ("--shard-direct", "true");
     refuses(
         &[("--shard-port-base", "9100")],
-        &["shard-port-base", "9100", "with shard-direct only"],
+        &["shard-port-base", "9100", "requires shard-direct"],
     );
     refuses(
         &[("--advertise-shards", "h:9100")],
-        &["advertise-shards", "with shard-direct only"],
+        &["advertise-shards", "requires shard-direct"],
     );
     refuses(&[("--shard-direct", "maybe")], &["shard-direct", "maybe"]);
     refuses(

@@ -1,9 +1,9 @@
-//! Real input, real kills: the source text of this project's own dependencies is sent line by
-//! line at acks=all by an idempotent librdkafka producer, while the broker is killed with
-//! SIGKILL and restarted. Then every acknowledged line must be there, at its offset, once.
+//! Crash test with real data. An idempotent librdkafka producer sends the source code of this project's dependencies
+//! line by line with acks=all, while the broker is repeatedly killed with SIGKILL and restarted. Every acknowledged
+//! line must then be present exactly once, at its acknowledged offset.
 //!
-//! `cargo test --release --test survive -- --megabytes 100 --kills 5` prints the full run;
-//! without arguments it is a short one, so that `cargo test` stays quick.
+//! `cargo test --release --test survive -- --megabytes 100 --kills 5` runs the full test. The default run is short, to
+//! keep `cargo test` fast.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -42,7 +42,7 @@ impl ProducerContext for Acknowledgements {
             Ok(message) => {
                 let _ = self.0.send((*line, message.partition(), message.offset()));
             }
-            Err((error, _)) => panic!("line {line} was given up: {error}"),
+            Err((error, _)) => panic!("line {line} was not delivered: {error}"),
         }
     }
 }
@@ -74,10 +74,10 @@ fn main() {
     assert!(status.success(), "stopped with {status}");
     println!("stopped in {} ms", took.as_millis());
     common::verify(dir.path());
-    println!("nothing lost, nothing changed, nothing twice: 1 passed, 0 failed");
+    println!("no records lost, changed or duplicated: 1 passed, 0 failed");
 }
 
-/// The `.rs` files of the dependencies, in sorted order, repeated to `bytes`.
+/// Returns the dependencies' `.rs` files, concatenated in sorted order and repeated to a length of `bytes`.
 fn input(bytes: usize) -> Vec<u8> {
     let home = std::env::var("CARGO_HOME")
         .map(PathBuf::from)
@@ -114,7 +114,8 @@ fn rust_files(dir: &Path, into: &mut Vec<PathBuf>) {
     }
 }
 
-/// Sends every line, kills the broker `kills` times on the way; what was acknowledged.
+/// Produces every line, killing and restarting the broker `kills` times. Returns the acknowledgements and the running
+/// broker.
 fn produce(dir: &Path, lines: &[&[u8]], kills: usize) -> (Vec<Acknowledged>, Broker) {
     let options = Options::new(dir).flag("--set", &format!("num.partitions={PARTITIONS}"));
     let mut broker = options.start();
@@ -144,7 +145,7 @@ fn produce(dir: &Path, lines: &[&[u8]], kills: usize) -> (Vec<Acknowledged>, Bro
             let asked = Instant::now();
             broker = options.start_on(&listen);
             println!(
-                "kill {killed}: answered again after {} ms",
+                "kill {killed}: serving again after {} ms",
                 asked.elapsed().as_millis()
             );
         }
@@ -176,7 +177,7 @@ fn send(
             error.rdkafka_error_code(),
             Some(rdkafka::types::RDKafkaErrorCode::QueueFull)
         );
-        // The queue is full: the next acknowledgement makes room.
+        // The producer's queue is full, so wait for the next acknowledgement.
         acknowledged.push(
             receiver
                 .recv_timeout(QUIET_MAX)
@@ -186,7 +187,7 @@ fn send(
     }
 }
 
-/// Reads every partition from its start and compares.
+/// Reads every partition from the beginning and compares it with the acknowledged lines.
 fn check(broker: &Broker, lines: &[&[u8]], acknowledged: &[Acknowledged]) {
     assert_eq!(
         acknowledged.len(),
@@ -219,7 +220,7 @@ fn check(broker: &Broker, lines: &[&[u8]], acknowledged: &[Acknowledged]) {
     while count < lines.len() {
         let message = consumer
             .poll(QUIET_MAX)
-            .unwrap_or_else(|| panic!("nothing more after {count} of {} lines", lines.len()))
+            .unwrap_or_else(|| panic!("timed out after {count} of {} lines", lines.len()))
             .expect("readable");
         let number: usize = message
             .key_view::<str>()
@@ -234,7 +235,7 @@ fn check(broker: &Broker, lines: &[&[u8]], acknowledged: &[Acknowledged]) {
         );
         assert!(
             !std::mem::replace(&mut seen[number], true),
-            "line {number} is there twice"
+            "line {number} is duplicated"
         );
         let acknowledged_as = expected.get(&(message.partition(), message.offset()));
         assert_eq!(acknowledged_as, Some(&number), "at its acknowledged offset");
@@ -247,8 +248,8 @@ fn check(broker: &Broker, lines: &[&[u8]], acknowledged: &[Acknowledged]) {
         let ours = expected.keys().filter(|(p, _)| *p == partition).count();
         assert_eq!(
             end,
-            i64::try_from(ours).expect("few"),
-            "partition {partition} holds no more"
+            i64::try_from(ours).expect("value fits"),
+            "partition {partition} must contain only acknowledged records"
         );
     }
 }

@@ -1,5 +1,5 @@
-//! `tailwater verify` finds every flipped byte that matters, names file and position, and finds
-//! nothing in directories that were stopped or killed.
+//! `tailwater verify` must report the file and position of every flipped bit in live data, and find no problems after a
+//! clean shutdown or a kill.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod common;
@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use common::clients::{Admin, Producer, Record};
 use common::{Options, disk, scratch, verified, verify};
 
-/// A data directory with segments, indexes, checkpoints and a log that holds what came last.
+/// Fills a data directory with segments, indexes, checkpoints and a WAL that holds the most recent records.
 fn filled(data: &Path, killed: bool) {
     let broker = Options::new(data).start();
     let bootstrap = broker.bootstrap();
@@ -29,7 +29,7 @@ fn filled(data: &Path, killed: bool) {
     }
 }
 
-/// Damaging `file` at `position` is found there; put right, it is found no more.
+/// Flips a bit of `file` at `position`, asserts that `verify` reports it, and restores the file.
 fn is_found(data: &Path, file: &Path, position: usize) {
     let good = fs::read(file).expect("readable");
     disk::flip(file, position);
@@ -40,10 +40,10 @@ fn is_found(data: &Path, file: &Path, position: usize) {
     let name = file.display().to_string();
     assert!(
         !status.success(),
-        "byte {position} of {name} was turned unnoticed:\n{said}"
+        "corruption at byte {position} of {name} was not detected:\n{said}"
     );
     let line = said.lines().find(|line| line.contains(&name));
-    let line = line.unwrap_or_else(|| panic!("{name} is not named:\n{said}"));
+    let line = line.unwrap_or_else(|| panic!("{name} was not reported:\n{said}"));
     let named: Option<usize> = line.split_once("at byte ").and_then(|(_, rest)| {
         rest.split(|c: char| !c.is_ascii_digit())
             .next()?
@@ -51,10 +51,10 @@ fn is_found(data: &Path, file: &Path, position: usize) {
             .ok()
     });
     let named = named.unwrap_or_else(|| panic!("no position: {line}"));
-    // The position is that of the header, commit, batch or entry which the byte belongs to.
+    // The reported position is the start of the enclosing header, WAL batch, record batch or entry.
     assert!(
         named <= position,
-        "byte {position} is said to be at {named}: {line}"
+        "byte {position} was reported at {named}: {line}"
     );
     assert!(!said.contains("panicked"), "{said}");
 }
@@ -76,7 +76,7 @@ fn a_directory_that_was_stopped_or_killed_is_clean() {
         let before = disk::contents(dir.path());
         verify(dir.path());
         disk::assert_unaltered(dir.path(), &before);
-        // And once more after another start.
+        // Verify again after another startup.
         Options::new(dir.path()).start().kill();
         verify(dir.path());
     }
@@ -109,7 +109,7 @@ fn a_turned_bit_in_the_log_that_a_kill_left_is_named() {
     let data = dir.path();
     verify(data);
     for log in with_end(data, "1.wal") {
-        // The file's own header, and the first commits, which later ones cover.
+        // Corrupt the file header and the first WAL batches, which later batches prove durable.
         for position in [20, 4_096, 4_200] {
             is_found(data, &log, position);
         }
@@ -129,7 +129,7 @@ fn a_turned_bit_in_a_checkpoint_that_others_follow_is_named() {
         value: Some(common::raw::Numbers(1).bytes(10_000)),
         ..Record::default()
     };
-    // Several times what the log holds, which only checkpoints can free.
+    // Write several times the WAL size, which forces checkpoints.
     for _ in 0..8 {
         producer.send_all("t", 4, &vec![record.clone(); 2_000]);
     }
@@ -140,7 +140,7 @@ fn a_turned_bit_in_a_checkpoint_that_others_follow_is_named() {
     let long: Vec<_> = long.collect();
     assert!(!long.is_empty(), "several checkpoints in a file");
     for checkpoint in long {
-        // The first one's header and body; the last one of a file might be torn.
+        // Corrupt the first checkpoint's header and body. Corruption in the last one would look like a torn write.
         is_found(data, checkpoint, 4_100);
         is_found(data, checkpoint, 4_200);
     }
@@ -148,7 +148,7 @@ fn a_turned_bit_in_a_checkpoint_that_others_follow_is_named() {
 }
 
 fn length(file: &Path) -> usize {
-    usize::try_from(fs::metadata(file).expect("it is there").len()).expect("small")
+    usize::try_from(fs::metadata(file).expect("the file exists").len()).expect("value fits")
 }
 
 #[test]

@@ -1,6 +1,6 @@
-//! Makes corpora of what `fuzz/record` recorded: `cargo run --release --example seed -- DIR`.
+//! Builds seed corpora from the output of `fuzz/record`: `cargo run --release --example seed -- DIR`.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let from = std::env::args_os().nth(1).ok_or("where is it recorded?")?;
+    let from = std::env::args_os().nth(1).ok_or("usage: seed DIR")?;
     tailwater_fuzz::seeds::make(from.as_ref())
 }

@@ -1,6 +1,6 @@
-//! Validation of any bytes by any rules. The first byte makes the rules and says whether length and
-//! checksum are set right. A batch that passes has the records that its header claims, and what a
-//! rewrite makes of it passes too, with the same records.
+//! Fuzzes batch validation and rewriting. The first byte selects the rules and whether to repair the length and
+//! checksum. A valid batch must contain the declared number of records, and its rewritten form must be valid and
+//! contain the same records.
 #![no_main]
 
 use bytes::Bytes;
@@ -14,7 +14,7 @@ use tailwater_record::{
 
 const NOW_MS: i64 = 1_700_000_000_000;
 
-/// How many records, and a sum over what they hold.
+/// Returns the record count and a hash of the keys and values.
 fn read(batch: &[u8], header: &BatchHeader) -> Result<(u32, u64), RecordError> {
     let mut workspace = Workspace::new();
     let mut stream = RecordStream::new(batch, header, &LIMITS, &mut workspace)?;
@@ -56,7 +56,7 @@ fuzz_target!(|input: &[u8]| {
     });
     let found = match read(&batch, &validated.header) {
         Ok(found) => found,
-        // Checking holds no record, reading does.
+        // The record size limit applies only to reading, because validation does not buffer records.
         Err(RecordError::RecordTooLarge { .. }) => return,
         Err(error) => {
             assert_eq!(rules.walk, Walk::HeaderOnly, "validated, but {error}");

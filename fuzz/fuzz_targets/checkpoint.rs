@@ -1,5 +1,5 @@
-//! Checkpoints of any content in a data directory: verification and two starts in a row answer,
-//! within their memory, and the second finds what the first let live. See `directory`.
+//! Fuzzes recovery with arbitrary checkpoint files. Verification and two consecutive startups must finish within the
+//! memory limit, and the second startup must find the logs that the first left. See `directory`.
 #![no_main]
 
 use std::sync::LazyLock;

@@ -1,6 +1,6 @@
-//! Each codec over any bytes: an end or an error, never more than the limit, and the same bytes
-//! however they are consumed; what a producer may send, a log reads the same; what is compressed
-//! decompresses to itself. The first byte picks the codec and the direction.
+//! Fuzzes the codecs. Decompression must finish or fail within the size limit, with the same output however it is
+//! consumed. Input accepted from a producer must decompress identically from a log, and compression must round-trip.
+//! The first byte selects the codec and the direction.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -10,7 +10,7 @@ use tailwater_record::{
     Codec, Compression, Decompressor, Origin, RecordError, Workspace, compress,
 };
 
-/// All bytes, consumed `part` of a chunk at a time.
+/// Decompresses `payload`, consuming half of the available bytes at a time if `halves` is set.
 fn decompress(
     codec: Codec,
     payload: &[u8],

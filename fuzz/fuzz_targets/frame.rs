@@ -1,5 +1,5 @@
-//! Frames out of a stream cut anywhere are those of the stream in one piece, and cost what is
-//! promised. The first two bytes decide the cuts.
+//! Fuzzes the frame reader. It must yield the same frames however the stream is split, within its documented memory
+//! limit. The first two bytes determine the split points.
 #![no_main]
 
 use bytes::Bytes;
@@ -10,10 +10,10 @@ use tailwater_shards::sim::Simulation;
 use tailwater_wire::{Request, RequestFrame};
 
 const FRAME_BYTES_MAX: usize = 64 << 10;
-/// Less than two of the largest frames need while they grow.
+/// Less than two maximum-size frames need while their buffers grow.
 const MEMORY_BYTES: u64 = 96 << 10;
 
-/// The stream in chunks of one byte to some hundred.
+/// Splits the stream into chunks of 1 to 600 bytes.
 fn cut(stream: &[u8], mut pattern: u64) -> Vec<Bytes> {
     let mut stream = Bytes::copy_from_slice(stream);
     let mut chunks = Vec::new();
@@ -26,7 +26,7 @@ fn cut(stream: &[u8], mut pattern: u64) -> Vec<Bytes> {
     chunks
 }
 
-/// The frames of a whole stream, and whether it ends after one.
+/// Returns the frames in an unsplit stream, and whether the stream ends at a frame boundary.
 fn expected(mut stream: &[u8]) -> (Vec<&[u8]>, bool) {
     let mut frames = Vec::new();
     while let Some((length, rest)) = stream.split_first_chunk::<4>() {
@@ -48,7 +48,8 @@ fuzz_target!(|input: &[u8]| {
         return;
     };
     let chunks = cut(stream, u64::from(u16::from_le_bytes(*pattern)));
-    // The shard's read buffer and a connection's, the frame with its next step, the frames kept.
+    // Allow for the shard's and the connection's read buffers, a growing frame and its reallocation, and the collected
+    // frames.
     let bytes_max = ((5 * 64) << 10) + 4 * stream.len() + 64 * chunks.len();
     let mut simulation = Simulation::new(1);
     let (found, refused) = bounded("the frame reader", bytes_max + (64 << 10), || {
@@ -57,7 +58,7 @@ fuzz_target!(|input: &[u8]| {
     let (expected, ends_between) = expected(stream);
     assert!(
         found.iter().eq(&expected),
-        "the same frames, wherever it is cut"
+        "frames must not depend on the splits"
     );
     assert_eq!(refused.is_none(), ends_between, "{refused:?}");
     for frame in found {

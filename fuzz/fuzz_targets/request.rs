@@ -1,6 +1,5 @@
-//! Every request decoder. A frame's first four bytes are or pick API and version. Whatever the rest
-//! is: an answer, within the memory that the skim promises; and what was decoded is decoded again
-//! from what kafka-protocol encodes of it.
+//! Fuzzes every request decoder. The first four bytes select the API and version. Decoding must finish within the
+//! memory limit that prevalidation guarantees, and a decoded request must round-trip through kafka-protocol's encoder.
 #![no_main]
 
 use bytes::{Bytes, BytesMut};
@@ -24,7 +23,7 @@ fuzz_target!(init: {
     frame.extend_from_slice(&version.to_be_bytes());
     frame.extend_from_slice(rest);
     let frame = frame.freeze();
-    // Nothing of the header is copied.
+    // Header decoding must not copy any data.
     let Ok(read) = bounded("the header", 256, || RequestFrame::decode(&frame)) else {
         return;
     };
@@ -33,18 +32,18 @@ fuzz_target!(init: {
     let limit = decoded_bytes_max(body.len());
     let decoded = bounded("a request", limit, || Request::decode(&read.header, body.clone()));
     if !matches!(api, ApiKey::Produce | ApiKey::Fetch) && skimmed.is_err() {
-        assert!(decoded.is_err(), "{api:?} {version}: decoded what the skim refuses");
+        assert!(decoded.is_err(), "{api:?} {version}: decoded despite failed prevalidation");
     }
     let Ok(request) = decoded else {
         return;
     };
     if let Some(written) = encoded(&request, version) {
-        // No shorter than the first, so that it may take as much memory.
+        // Pad to the original length, so that the same memory limit applies.
         let mut padded = written.to_vec();
         padded.resize(written.len().max(body.len()), 0);
         let again = Request::decode(&read.header, padded.into());
         let first = Ok(request);
-        // A quota may be NaN, which equals nothing, but is printed the same each time.
+        // A quota value may be NaN, which is not equal to itself, so fall back to comparing the debug output.
         if again != first {
             assert_eq!(format!("{again:?}"), format!("{first:?}"), "{api:?} {version}");
         }

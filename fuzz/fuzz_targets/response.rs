@@ -1,5 +1,5 @@
-//! Answers to Produce and Fetch with any content in any version: the length is right, records are
-//! slices, and kafka-protocol reads what was said. The first byte picks API and version.
+//! Fuzzes the Produce and Fetch response encoders at every version. The length prefix must be correct, and
+//! kafka-protocol must decode the same values. The first byte selects the API and version.
 #![no_main]
 
 use bytes::Bytes;
@@ -10,7 +10,7 @@ use tailwater_wire::{ApiKey, Response, encode_response};
 
 fn body(api: ApiKey, version: i16, response: Response) -> Bytes {
     let header = header((api, version));
-    let encoded = encode_response(&header, response).expect("each version can say it");
+    let encoded = encode_response(&header, response).expect("every version encodes");
     let whole = Bytes::from(encoded.pieces.concat());
     assert_eq!(whole.len(), encoded.total_bytes);
     let length = u32::try_from(whole.len() - 4).unwrap_or(u32::MAX);

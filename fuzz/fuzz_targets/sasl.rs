@@ -1,5 +1,5 @@
-//! Messages of a login, whoever sends them: SCRAM's, a bearer's, a signed token and a provider's keys. None of them
-//! lets anybody in who does not know a password.
+//! Fuzzes the SASL parsers: SCRAM and OAUTHBEARER messages, signed tokens and an identity provider's keys. No input may
+//! authenticate without valid credentials.
 #![no_main]
 
 use std::sync::LazyLock;
@@ -21,18 +21,18 @@ fuzz_target!(|input: &[u8]| {
         if let Ok(first) = ClientFirst::parse(message) {
             let exchange = ServerExchange::new(Scram::Sha256, first, NOBODY.clone());
             assert!(exchange.challenge().starts_with("r="));
-            assert!(exchange.finish(then).is_err(), "nobody has a password");
+            assert!(exchange.finish(then).is_err(), "unknown user logged in");
         }
     }
     if let Some(bearer) = parse_bearer(input) {
         assert!(
             SIGNED.verify(&bearer.token, 0).is_err(),
-            "nobody has signed it"
+            "forged token accepted"
         );
     }
     if let Ok(token) = std::str::from_utf8(input) {
-        assert!(SIGNED.verify(token, 0).is_err(), "nobody has signed it");
+        assert!(SIGNED.verify(token, 0).is_err(), "forged token accepted");
     }
-    // Whatever a provider publishes.
+    // Treat the input as an identity provider's key set.
     let _refused = Validator::new(Expected::default()).replace_keys(input);
 });

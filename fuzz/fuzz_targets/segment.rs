@@ -1,5 +1,5 @@
-//! Segments and indexes of any content in a data directory: verification and two starts in a row answer,
-//! within their memory, and the second finds what the first let live. See `directory`.
+//! Fuzzes recovery with arbitrary segment and index files. Verification and two consecutive startups must finish within
+//! the memory limit, and the second startup must find the logs that the first left. See `directory`.
 #![no_main]
 
 use std::sync::LazyLock;

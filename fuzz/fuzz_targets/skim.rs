@@ -1,5 +1,5 @@
-//! The skim of any body of any API and version: it answers, within its memory; what it lets pass it
-//! lets pass again unchanged. The first four bytes are or pick API and version.
+//! Fuzzes request prevalidation for every API and version. It must finish within its memory limit, and its output must
+//! pass again unchanged. The first four bytes select the API and version.
 #![no_main]
 
 use bytes::Bytes;
@@ -9,7 +9,7 @@ use tailwater_fuzz::request::row;
 use tailwater_wire::skim::{check, decoded_bytes_max};
 
 fuzz_target!(init: {
-    // The table of shapes is made once, and is nobody's request.
+    // Builds the schema table, so that no input is charged for it.
     let _ = check(tailwater_wire::ApiKey::ApiVersions, 0, Bytes::new());
 }, |input: &[u8]| {
     let &[k, l, v, w, ref body @ ..] = input else {
@@ -18,9 +18,9 @@ fuzz_target!(init: {
     let (api, version) = row([k, l], [v, w]);
     let body = Bytes::copy_from_slice(body);
     let limit = decoded_bytes_max(body.len());
-    let passed = bounded("the skim", limit, || check(api, version, body.clone()));
+    let passed = bounded("prevalidate", limit, || check(api, version, body.clone()));
     if let Ok(plain) = passed {
-        // Bytes behind the message count for the limit of memory, and the skim may have cut them off.
+        // Pad to the original length: trailing bytes raise the memory limit, and prevalidation may have removed them.
         let mut padded = plain.to_vec();
         padded.resize(plain.len().max(body.len()), 0);
         let again = check(api, version, padded.clone().into()).expect("it has passed before");

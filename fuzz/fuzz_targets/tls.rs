@@ -1,5 +1,5 @@
-//! A client's records, cut anywhere: what it has written arrives, and a damaged byte is noticed. The first ten
-//! bytes say where they are cut, and which byte is damaged.
+//! Fuzzes the TLS record layer. A client's data must arrive intact however its records are split, and a corrupted byte
+//! must be detected. The first ten bytes select the corrupted byte and the split points.
 #![no_main]
 
 use std::io::Write as _;
@@ -28,12 +28,12 @@ static BOTH: LazyLock<(Arc<ServerConfig>, Arc<ClientConfig>)> = LazyLock::new(||
         ..ClientTls::default()
     };
     (
-        server.load().expect("it fits"),
-        client.load().expect("it fits"),
+        server.load().expect("valid TLS"),
+        client.load().expect("valid TLS"),
     )
 });
 
-/// Gives the server all that the client has to say, in pieces; false if it wants no more.
+/// Passes the client's pending output to the server in pieces. Returns false if either side reports an error.
 fn pass(
     client: &mut ClientConnection,
     server: &mut TlsRecords,
@@ -75,34 +75,34 @@ fuzz_target!(|input: &[u8]| {
     };
     let [a, b, cuts @ ..] = *head;
     let (mut cuts, mut damage) = (u64::from_le_bytes(cuts), u16::from_le_bytes([a, b]));
-    // Most go through whole.
+    // Leave most inputs uncorrupted.
     let is_damaged = damage < 4000;
     if !is_damaged {
         damage = u16::MAX;
     }
     let (server, client) = &*BOTH;
     let name = "localhost".try_into().expect("a name");
-    let mut client = ClientConnection::new(Arc::clone(client), name).expect("it fits");
+    let mut client = ClientConnection::new(Arc::clone(client), name).expect("valid TLS");
     let mut server = TlsRecords::new(Arc::clone(server));
     let mut text = Vec::new();
     while client.is_handshaking() {
-        // With a damaged length the server waits for what never comes.
+        // After a corrupted length, the server waits for bytes that never arrive.
         if !client.wants_write() {
-            assert!(is_damaged, "an honest client has something to say");
+            assert!(is_damaged, "handshake stalled without corruption");
             return;
         }
         if !pass(&mut client, &mut server, &mut cuts, &mut damage, &mut text) {
-            assert!(is_damaged, "an honest client shakes hands");
+            assert!(is_damaged, "handshake failed without corruption");
             return;
         }
     }
     for piece in sent.chunks(10_000) {
-        client.writer().write_all(piece).expect("it has room");
+        client.writer().write_all(piece).expect("buffer space");
         if !pass(&mut client, &mut server, &mut cuts, &mut damage, &mut text) {
-            assert!(is_damaged, "an honest client is read");
+            assert!(is_damaged, "read failed without corruption");
             break;
         }
     }
-    assert!(sent.starts_with(&text), "nothing arrives that was not sent");
-    assert!(is_damaged || text.len() == sent.len(), "all of it arrives");
+    assert!(sent.starts_with(&text), "received data that was not sent");
+    assert!(is_damaged || text.len() == sent.len(), "data was lost");
 });

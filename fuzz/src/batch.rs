@@ -1,22 +1,22 @@
-//! Batches: rules made of a byte, and a checksum that fits.
+//! Helpers for batch targets: validation rules derived from a flags byte, and checksum repair.
 
 use tailwater_record::{
     BatchHeader, Codec, Compression, HEADER_BYTES, LENGTH_PREFIX_BYTES, Limits, MAGIC,
     TimestampType, ValidationRules, Walk, computed_crc,
 };
 
-/// What decompression may cost: small, so that the fuzzer reaches it.
+/// Decompression limits, small enough for the fuzzer to reach.
 pub const LIMITS: Limits = Limits {
     decompressed_bytes_max: 1 << 20,
     record_bytes_max: 256 << 10,
     zstd_window_log_max: 21,
 };
 
-/// A workspace over these limits: an lz4 block of 4 MiB and what it is read from, snappy's and
-/// gzip's buffers, and the one record that is put together.
+/// The most memory that a workspace needs under [`LIMITS`]: a 4 MiB lz4 block and its input, the snappy and gzip
+/// buffers, and one assembled record.
 pub const WORKSPACE_BYTES_MAX: usize = 12 << 20;
 
-/// Rules made of a byte; the lowest bit is the checksum's.
+/// Derives validation rules from `flags`. The lowest bit is reserved for selecting checksum repair.
 pub fn rules(flags: u8) -> ValidationRules {
     let codec = usize::from(flags >> 4 & 7).checked_sub(1);
     ValidationRules {
@@ -40,7 +40,7 @@ pub fn rules(flags: u8) -> ValidationRules {
     }
 }
 
-/// Makes the bytes one batch of their length with the checksum of what they hold.
+/// Sets the base offset, length, magic and checksum so that `batch` is framed as one valid batch.
 pub fn mend(batch: &mut [u8]) {
     if batch.len() < HEADER_BYTES {
         return;
@@ -54,7 +54,7 @@ pub fn mend(batch: &mut [u8]) {
     }
 }
 
-/// Gives each batch of a run the checksum of what it holds.
+/// Recomputes the checksum of each batch in a sequence of batches.
 pub fn mend_run(mut run: &mut [u8]) {
     while let Ok(header) = BatchHeader::parse(run) {
         let Some((batch, rest)) = run.split_at_mut_checked(header.total_bytes()) else {

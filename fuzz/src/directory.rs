@@ -1,9 +1,9 @@
-//! A data directory under the simulator with some of its files replaced by a fuzz input's, and
-//! what must hold of a broker that starts on it.
+//! The harness for recovery targets: replaces files in a simulated data directory with fuzz input and checks startup on
+//! the result.
 //!
-//! The directory is one that a small broker left behind, always the same: two generations, the
-//! last of them killed. Flags: 1 sets headers and checksums of the input's files right, 2 also
-//! links their commits and groups, 4 takes away all other files of their kind.
+//! The base directory is always the same: two generations of a small broker, the second of which was killed. Input
+//! flags: 1 repairs the headers and checksums of the input's files, 2 also chains their WAL batches and checkpoint
+//! records, and 4 removes all other files of the same type.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,12 +29,12 @@ const DATA: &str = "/data";
 const SHARDS: u16 = 2;
 const NODE: i32 = 7;
 const PARTITIONS: i32 = 2;
-/// What starting on a directory may hold at once, the simulator's disk and its copies counted.
+/// The peak memory allowed for a run, including the simulated disk and its copies.
 const BYTES_MAX: usize = 64 << 20;
-/// Topics that only an input names.
+/// The maximum number of additional topics taken from an input's WAL file.
 const TOPICS_MAX: usize = 4;
 
-/// The kind of files that a target replaces.
+/// The type of file that a target replaces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// `wal/*.wal` and `wal/*.ends`, and the root file.
@@ -89,21 +89,21 @@ fn own_topics() -> [Uuid; 2] {
 
 type Files = BTreeMap<PathBuf, Bytes>;
 
-/// The directory before an input's files are put into it.
+/// The base data directory, before an input's files are added.
 pub struct Template {
     files: Files,
     cluster_id: Uuid,
 }
 
-/// What a start found of each log: its start and its end; none if it is out of service.
+/// The start and end offset of each log after a startup; `None` if the log is offline.
 type Logs = BTreeMap<TopicPartition, Option<(i64, i64)>>;
 
-/// One start of a broker's storage.
+/// One startup of the storage layer.
 struct Start {
     known: BTreeSet<Uuid>,
     seeds: RefCell<BTreeMap<u16, ShardSeed>>,
     refused: RefCell<bool>,
-    /// How many batches to append to each log.
+    /// The number of batches to append to each log.
     batches: usize,
     shut_down: bool,
     found: RefCell<Logs>,
@@ -141,7 +141,7 @@ impl Start {
         };
         let storage = Storage::start(seed, &config)
             .await
-            .expect("the disk is whole");
+            .expect("no disk faults set");
         if shard.0 == 0 {
             storage.set_metadata_snapshot(Rc::new(Bytes::new));
         }
@@ -161,7 +161,7 @@ impl Start {
             storage.check_invariants();
             storage.shutdown().await;
         } else {
-            // Segments are written, checkpoints taken; then the process is killed.
+            // Allow time for segment flushes and checkpoints before the process is killed.
             sleep(Duration::from_millis(300)).await;
         }
     }
@@ -189,7 +189,7 @@ impl Start {
             storage
                 .durable(appended.ticket)
                 .await
-                .expect("the disk is whole");
+                .expect("no disk faults set");
             end = appended.last_offset + 1;
         }
         let found = Some((log.log_start(), end));
@@ -197,7 +197,7 @@ impl Start {
     }
 }
 
-/// Whole batches from the log's start to its end, or an error.
+/// Reads a log from start to end, stopping at the first error, and exercises its timestamp and epoch lookups.
 async fn read_all(log: &Log) {
     let (mut at, end) = (log.log_start(), log.written_end().0);
     while at < end {
@@ -257,12 +257,12 @@ fn start(known: &BTreeSet<Uuid>, batches: usize, shut_down: bool) -> Rc<Start> {
     })
 }
 
-/// All files below a directory, by their names relative to it.
+/// Returns the paths of all files below `root`, sorted.
 async fn list(root: PathBuf) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut folders = vec![root];
     while let Some(folder) = folders.pop() {
-        for entry in dir::list(&folder).await.expect("it is there") {
+        for entry in dir::list(&folder).await.expect("path exists") {
             let path = folder.join(&entry.name);
             if entry.is_dir {
                 folders.push(path);
@@ -279,30 +279,30 @@ async fn write(files: Files) {
     for (name, bytes) in files {
         let path = Path::new(DATA).join(name);
         let folder = path.parent().expect("it has a name");
-        dir::create_all(folder).await.expect("the disk is whole");
+        dir::create_all(folder).await.expect("no disk faults set");
         let options = OpenOptions {
             create_new: true,
             write: true,
         };
-        let file = File::open(&path, options).await.expect("the disk is whole");
-        // Zeros are written too: what is not written reads as nothing at all.
+        let file = File::open(&path, options).await.expect("no disk faults set");
+        // Write the zeros too, because unwritten ranges do not read back as data.
         if !bytes.is_empty() {
             let mut buffer = DmaBuf::zeroed(bytes.len().next_multiple_of(BLOCK_BYTES));
             buffer[..bytes.len()].copy_from_slice(&bytes);
             let written = file
                 .write_durable(IoClass::Maintenance, 0, &buffer.freeze())
                 .await;
-            written.expect("the disk is whole");
+            written.expect("no disk faults set");
             file.truncate(bytes.len() as u64)
                 .await
-                .expect("the disk is whole");
+                .expect("no disk faults set");
         }
         file.close().await;
     }
 }
 
 impl Template {
-    /// Runs the small broker that leaves the directory behind.
+    /// Creates the base directory by running a small broker.
     pub fn make() -> Template {
         let known = BTreeSet::from(own_topics());
         let mut simulation = Simulation::new(3);
@@ -311,13 +311,13 @@ impl Template {
         let names = simulation.run(list(DATA.into()));
         let mut files = Files::new();
         for path in names {
-            let bytes = simulation.read_file(&path).expect("it is there");
+            let bytes = simulation.read_file(&path).expect("path exists");
             let name = path.strip_prefix(DATA).expect("it is below").to_owned();
             if name != Path::new("lock") {
                 files.insert(name, bytes.into());
             }
         }
-        let root = files.get(Path::new("root")).expect("a start makes it");
+        let root = files.get(Path::new("root")).expect("startup makes it");
         let id = root[20..36].try_into().expect("sixteen bytes");
         let template = Template {
             cluster_id: Uuid::from_bytes(id),
@@ -335,13 +335,13 @@ impl Template {
 
     fn names(&self, kind: Kind) -> Vec<&PathBuf> {
         let mut names: Vec<_> = self.files.keys().filter(|name| kind.has(name)).collect();
-        // Inputs know the others by their places.
+        // Sort `.ends` files last, because existing inputs refer to the other files by index.
         names.sort_by_key(|name| name.extension().is_some_and(|e| e == "ends"));
         names
     }
 
-    /// Writes the template's own files as inputs into the directory that the caller names: stored,
-    /// they would be of no use once the broker writes them differently.
+    /// Writes the template's files as seed inputs into the directory named by `SEEDS_INTO`. They are generated at run
+    /// time because stored copies would go stale when the file format changes.
     pub fn offer(&self, kind: Kind) {
         let Some(folder) = std::env::var_os("SEEDS_INTO") else {
             return;
@@ -352,7 +352,7 @@ impl Template {
         }
     }
 
-    /// The template's own files of a kind as inputs, the first plain, the second to be mended.
+    /// Encodes the template's files of one type as inputs, with and without the repair flags.
     fn seeds(&self, kind: Kind) -> Vec<Vec<u8>> {
         let mut seeds = Vec::new();
         for flags in [0, 1, 3] {
@@ -371,7 +371,7 @@ impl Template {
         seeds
     }
 
-    /// The name of an input's file: one of the template's, or another that would be read.
+    /// Returns the path for an input's file: one of the template's files, or another name that recovery would read.
     fn name(&self, kind: Kind, image: &Image) -> PathBuf {
         let names = self.names(kind);
         let pick = image.name;
@@ -390,7 +390,7 @@ impl Template {
         }
     }
 
-    /// Starts on the directory with the input's files in it, uses every log, and starts again.
+    /// Adds the input's files to the directory, starts on it, uses every log, and restarts.
     pub fn run(&self, kind: Kind, input: &[u8]) {
         let Some((&flags, rest)) = input.split_first() else {
             return;
@@ -415,7 +415,7 @@ impl Template {
             if kind == Kind::Wal {
                 known.extend(topics(&image.bytes, TOPICS_MAX));
             }
-            // A file that was cut short by its trailing zeros has its old length again.
+            // Restore the trailing zeros that the input encoding omits.
             let length = self.files.get(&name).map_or(0, Bytes::len);
             if image.bytes.len() < length || kind == Kind::Segment {
                 image.bytes.resize(length, 0);
@@ -437,11 +437,11 @@ fn start_twice(files: Files, known: &BTreeSet<Uuid>) {
     if *first.refused.borrow() {
         return;
     }
-    // What the first start let live, with what it appended and made durable, the second finds.
+    // The second startup must find every log that the first kept online, including its durable appends.
     let second = boot(&mut simulation, start(known, 0, true), false);
     assert!(
         !*second.refused.borrow(),
-        "what one start accepted the next one does"
+        "second startup failed after the first passed"
     );
     let (first, second) = (first.found.borrow(), second.found.borrow());
     for (tp, before) in first.iter() {

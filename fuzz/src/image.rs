@@ -1,20 +1,20 @@
-//! Files of a data directory in few bytes: what fuzz inputs for recovery look like.
+//! A compact encoding of data directory files, used as the input format of the recovery targets.
 //!
-//! An input is a byte of flags, then files: a byte that picks the name, a byte with the number of
-//! blocks, and each block as a length of two bytes (little endian) and as many bytes; the rest of
-//! the block is zeros.
+//! An input is one flags byte followed by files. Each file is a byte that selects its name, a byte with its block
+//! count, and the blocks. Each block is a two-byte little-endian length followed by that many bytes; the rest of the
+//! block is zeros.
 
 use tailwater_shards::BLOCK_BYTES;
 
-/// A file of an input.
+/// One decoded file of an input.
 pub struct Image {
-    /// Picks the file's name.
+    /// The selector for the file's name.
     pub name: u8,
-    /// Whole blocks.
+    /// The file's contents, in whole blocks.
     pub bytes: Vec<u8>,
 }
 
-/// The files of an input after its flags.
+/// Decodes the files that follow an input's flags byte.
 pub fn decode(mut input: &[u8]) -> Vec<Image> {
     let mut files = Vec::new();
     while let &[name, blocks, ref rest @ ..] = input {
@@ -36,7 +36,7 @@ pub fn decode(mut input: &[u8]) -> Vec<Image> {
     files
 }
 
-/// A file as [`decode`] reads it: at most 255 blocks, without those of zeros at its end.
+/// Encodes a file for [`decode`]: at most 255 blocks, omitting trailing all-zero blocks.
 pub fn encode(name: u8, bytes: &[u8], into: &mut Vec<u8>) {
     let used = |block: &[u8]| block.len() - block.iter().rev().take_while(|b| **b == 0).count();
     let blocks: Vec<&[u8]> = bytes.chunks(BLOCK_BYTES).take(255).collect();

@@ -1,7 +1,7 @@
-//! What the fuzz targets share. `fuzz/run` builds, replays and fuzzes them.
+//! Shared code for the fuzz targets. `fuzz/run` builds, replays and fuzzes them.
 //!
-//! A target is a property of arbitrary bytes: whatever they are, the code answers; it never panics,
-//! never aborts and never takes more memory than its documentation says.
+//! Every target checks that, for arbitrary input, the code returns without panicking, aborting or exceeding its
+//! documented memory limit.
 
 pub mod batch;
 pub mod directory;

@@ -1,6 +1,6 @@
-//! What a piece of code allocates, counted by the allocator.
+//! Peak memory assertions, using a counting allocator.
 
-/// Runs `run`, which may hold at most `bytes_max` at once.
+/// Calls `run` and asserts that its peak allocation is at most `bytes_max`.
 pub fn bounded<T>(what: &str, bytes_max: usize, run: impl FnOnce() -> T) -> T {
     let mut result = None;
     let allocated = allocation_counter::measure(|| result = Some(run()));

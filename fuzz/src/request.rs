@@ -1,17 +1,17 @@
-//! Requests: from any bytes to a frame of an API and version that are served, and back.
+//! Helpers for request targets: mapping input bytes to a supported API and version, and re-encoding requests.
 
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::protocol::Encodable;
 use tailwater_wire::{ApiKey, Request, RequestHeader};
 
-/// Each API and version that is served.
+/// Returns every supported API and version.
 pub fn rows() -> impl Iterator<Item = (ApiKey, i16)> {
     ApiKey::ALL
         .iter()
         .flat_map(|api| api.row().served.iter().map(move |version| (*api, version)))
 }
 
-/// The API and version that the first four bytes name; if they name none, one that they pick.
+/// Returns the API and version given by the bytes, mapping unsupported values to supported ones.
 pub fn row(key: [u8; 2], version: [u8; 2]) -> (ApiKey, i16) {
     let (key, version) = (i16::from_be_bytes(key), i16::from_be_bytes(version));
     let api = ApiKey::from_key(key).unwrap_or_else(|| {
@@ -28,8 +28,8 @@ pub fn row(key: [u8; 2], version: [u8; 2]) -> (ApiKey, i16) {
     (api, version)
 }
 
-/// The body of a request as kafka-protocol writes it; none for what it has no type of, or cannot
-/// express.
+/// Encodes a request body with kafka-protocol. Returns `None` if that crate has no type for the request or cannot
+/// encode it.
 pub fn encoded(request: &Request, version: i16) -> Option<Bytes> {
     fn by_codec<T: Encodable>(message: &T, version: i16) -> Option<Bytes> {
         let mut buffer = BytesMut::new();
@@ -92,7 +92,7 @@ pub fn encoded(request: &Request, version: i16) -> Option<Bytes> {
     }
 }
 
-/// A header for a body.
+/// Returns a request header for an API and version.
 pub fn header((api, version): (ApiKey, i16)) -> RequestHeader {
     RequestHeader {
         api,

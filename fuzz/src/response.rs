@@ -1,4 +1,4 @@
-//! Answers made of any bytes, and what kafka-protocol reads of them.
+//! Generates responses from fuzz input and checks their encoding against kafka-protocol's decoder.
 
 use bytes::Bytes;
 use kafka_protocol::messages::{FetchResponse as CodecFetch, ProduceResponse as CodecProduce};
@@ -12,7 +12,7 @@ use tailwater_wire::produce::{
 use tailwater_wire::{NodeEndpoint, StrBytes, TopicRef};
 use uuid::Uuid;
 
-/// Takes fields off the front of any bytes; zeros when there are no more.
+/// A reader that takes field values from the fuzz input, and yields zeros once it is exhausted.
 pub struct Feed<'a>(pub &'a [u8]);
 
 impl Feed<'_> {
@@ -25,12 +25,12 @@ impl Feed<'_> {
         array
     }
 
-    /// A byte.
+    /// Takes one byte.
     pub fn u8(&mut self) -> u8 {
         u8::from_le_bytes(self.array())
     }
 
-    /// Two bytes.
+    /// Takes a little-endian `i16`.
     pub fn i16(&mut self) -> i16 {
         i16::from_le_bytes(self.array())
     }
@@ -88,7 +88,7 @@ impl Feed<'_> {
         })
     }
 
-    /// An answer to Produce in a version.
+    /// Generates a Produce response for `version`.
     pub fn produce(&mut self, version: i16) -> ProduceResponse {
         ProduceResponse {
             topics: self.few(|feed| ProduceTopicResponse {
@@ -112,7 +112,7 @@ impl Feed<'_> {
         }
     }
 
-    /// An answer to Fetch in a version.
+    /// Generates a Fetch response for `version`.
     pub fn fetch(&mut self, version: i16) -> FetchResponse {
         FetchResponse {
             throttle_time_ms: self.i32(),
@@ -150,10 +150,10 @@ impl Feed<'_> {
     }
 }
 
-/// Whether kafka-protocol reads this answer's body as what was said.
+/// Asserts that kafka-protocol decodes `body` to the values in the Produce response `said`.
 pub fn check_produce(said: &ProduceResponse, mut body: Bytes, version: i16) {
     let read = CodecProduce::decode(&mut body, version).expect("a client can read it");
-    assert!(body.is_empty(), "nothing follows");
+    assert!(body.is_empty(), "trailing bytes");
     assert_eq!(read.throttle_time_ms, said.throttle_time_ms);
     assert_eq!(read.responses.len(), said.topics.len());
     for (read, said) in read.responses.iter().zip(&said.topics) {
@@ -188,10 +188,10 @@ pub fn check_produce(said: &ProduceResponse, mut body: Bytes, version: i16) {
     }
 }
 
-/// Whether kafka-protocol reads this answer's body as what was said.
+/// Asserts that kafka-protocol decodes `body` to the values in the Fetch response `said`.
 pub fn check_fetch(said: &FetchResponse, mut body: Bytes, version: i16) {
     let read = CodecFetch::decode(&mut body, version).expect("a client can read it");
-    assert!(body.is_empty(), "nothing follows");
+    assert!(body.is_empty(), "trailing bytes");
     assert_eq!(read.throttle_time_ms, said.throttle_time_ms);
     if version >= 7 {
         assert_eq!(

@@ -1,4 +1,4 @@
-//! Corpora of what `fuzz/record` recorded.
+//! Builds seed corpora from the output of `fuzz/record`.
 #![allow(
     clippy::disallowed_methods,
     reason = "a tool for the developer, on real files"
@@ -23,7 +23,7 @@ impl Corpora {
         Ok(fs::write(folder.join(name), seed)?)
     }
 
-    /// One frame as an input of each target that it is good for.
+    /// Adds one request frame to the corpus of each target that can use it.
     fn frame(&self, name: &str, frame: &[u8]) -> Result<(), Box<dyn Error>> {
         self.put("request", name, frame)?;
         if frame.len() < 300 {
@@ -58,7 +58,7 @@ impl Corpora {
         Ok(())
     }
 
-    /// The first blocks of the files of a data directory, to be mended and linked.
+    /// Adds the first blocks of a data directory's files as inputs, with the repair and chaining flags set.
     fn data(&self, data: &Path) -> Result<(), Box<dyn Error>> {
         self.files("wal", 0x80, &files_in(&data.join("wal"))?)?;
         self.files("checkpoint", 0x80, &files_in(&data.join("checkpoint"))?)?;
@@ -70,7 +70,7 @@ impl Corpora {
         }
         segments.retain(|file| file.extension().is_some_and(|it| it == "log"));
         segments.truncate(SEGMENTS_MAX);
-        // The template's second name is that of a segment, its first that of the index.
+        // In the template, name 1 is a segment and name 0 is its index.
         self.files("segment", 1, &segments)
     }
 
@@ -90,7 +90,7 @@ impl Corpora {
     }
 }
 
-/// Segments differ in little but their records.
+/// The maximum number of segments to use; they differ in little but their records.
 const SEGMENTS_MAX: usize = 8;
 
 fn files_in(folder: &Path) -> Result<Vec<PathBuf>, Box<dyn Error>> {
@@ -120,7 +120,7 @@ fn records_codec(header: &BatchHeader) -> u8 {
 /// Writes seed inputs for each target to `from/corpus/TARGET`, from where `fuzz/pack` adds them to the corpus.
 ///
 /// # Errors
-/// What was recorded cannot be read, or a seed not written.
+/// The recording cannot be read or a seed cannot be written.
 pub fn make(from: &Path) -> Result<(), Box<dyn Error>> {
     let corpora = Corpora(from.join("corpus"));
     for entry in fs::read_dir(from.join("frames"))? {

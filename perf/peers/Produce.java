@@ -8,14 +8,14 @@ import org.apache.kafka.clients.producer.KafkaProducer;
 import org.apache.kafka.clients.producer.ProducerRecord;
 import org.apache.kafka.common.serialization.ByteArraySerializer;
 
-/** Produces records of 1 KiB with stock settings and tells how many were acknowledged in the measured time. */
+/** Produces 1 KiB records with default settings and prints how many were acknowledged in the measurement window. */
 public class Produce {
     static final int STRIDE = 256;
 
     public static void main(String[] args) throws Exception {
         String topic = args[1];
         long warmUp = Long.parseLong(args[2]) * 1_000_000;
-        long lasting = Long.parseLong(args[3]) * 1_000_000;
+        long duration = Long.parseLong(args[3]) * 1_000_000;
         Properties settings = new Properties();
         settings.put("bootstrap.servers", args[0]);
         KafkaProducer<byte[], byte[]> producer =
@@ -23,29 +23,29 @@ public class Produce {
         byte[] value = new byte[1024];
         new Random(1).nextBytes(value);
         AtomicLong acknowledged = new AtomicLong();
-        AtomicReference<Exception> refused = new AtomicReference<>();
-        Callback told = (where, error) -> {
+        AtomicReference<Exception> failure = new AtomicReference<>();
+        Callback callback = (metadata, error) -> {
             if (error == null) acknowledged.incrementAndGet();
-            else refused.compareAndSet(null, error);
+            else failure.compareAndSet(null, error);
         };
         long began = System.nanoTime();
         long since = 0;
         long before = 0;
-        boolean counts = false;
+        boolean measuring = false;
         while (true) {
-            for (int sent = 0; sent < STRIDE; sent++) producer.send(new ProducerRecord<>(topic, value), told);
-            if (refused.get() != null) {
-                System.err.println(refused.get());
+            for (int sent = 0; sent < STRIDE; sent++) producer.send(new ProducerRecord<>(topic, value), callback);
+            if (failure.get() != null) {
+                System.err.println(failure.get());
                 System.exit(1);
             }
             long now = System.nanoTime();
-            if (!counts && now - began >= warmUp) {
-                counts = true;
+            if (!measuring && now - began >= warmUp) {
+                measuring = true;
                 System.out.println("begin");
                 System.out.flush();
                 before = acknowledged.get();
                 since = System.nanoTime();
-            } else if (counts && now - since >= lasting) {
+            } else if (measuring && now - since >= duration) {
                 long records = acknowledged.get() - before;
                 System.out.println("end " + records + " " + (System.nanoTime() - since));
                 System.out.flush();

@@ -1,9 +1,9 @@
-//! What a broker answered, as far as a measurement has to know. Nothing of it is trusted: what is too
-//! short or refuses a request ends the measurement with a reason.
+//! Minimal parsers for Produce and Fetch responses. A truncated response or an error code fails the benchmark with a
+//! message.
 
 use anyhow::{Context, bail, ensure};
 
-/// Reads on through an answer's bytes.
+/// A cursor over the bytes of a response.
 pub(crate) struct Answer<'a>(&'a [u8]);
 
 impl<'a> Answer<'a> {
@@ -11,7 +11,7 @@ impl<'a> Answer<'a> {
         let (taken, rest) = self
             .0
             .split_at_checked(count)
-            .context("an answer that is too short")?;
+            .context("truncated response")?;
         self.0 = rest;
         Ok(taken)
     }
@@ -28,7 +28,7 @@ impl<'a> Answer<'a> {
         Ok(i64::from_be_bytes(self.take(8)?.try_into()?))
     }
 
-    /// Null counts as none.
+    /// Reads an array or byte length. Null (-1) reads as 0.
     fn count(&mut self) -> anyhow::Result<usize> {
         Ok(usize::try_from(self.i32()?).unwrap_or(0))
     }
@@ -39,12 +39,12 @@ impl<'a> Answer<'a> {
     }
 }
 
-/// The number of the request that an answer is to.
+/// Returns the correlation id of a response.
 pub(crate) fn correlation(frame: &[u8]) -> anyhow::Result<i32> {
     Answer(frame).i32()
 }
 
-/// Checks an answer to Produce 7: every batch was taken.
+/// Checks that a Produce v7 response reports no error for any partition.
 pub(crate) fn produced(frame: &[u8]) -> anyhow::Result<()> {
     let mut answer = Answer(frame);
     answer.i32()?;
@@ -54,7 +54,7 @@ pub(crate) fn produced(frame: &[u8]) -> anyhow::Result<()> {
             let (index, error) = (answer.i32()?, answer.i16()?);
             ensure!(
                 error == 0,
-                "partition {index} refused a batch with error {error}"
+                "produce to partition {index} failed with error code {error}"
             );
             answer.take(24)?;
         }
@@ -62,14 +62,14 @@ pub(crate) fn produced(frame: &[u8]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// One partition's part of an answer to Fetch 11.
+/// One partition of a Fetch v11 response.
 pub(crate) struct Fetched<'a> {
     pub(crate) partition: usize,
     pub(crate) high_watermark: i64,
     pub(crate) records: &'a [u8],
 }
 
-/// Reads an answer to Fetch 11.
+/// Parses a Fetch v11 response and calls `each` for every partition.
 pub(crate) fn fetched<'a>(
     frame: &'a [u8],
     mut each: impl FnMut(Fetched<'a>) -> anyhow::Result<()>,
@@ -77,14 +77,14 @@ pub(crate) fn fetched<'a>(
     let mut answer = Answer(frame);
     answer.take(8)?;
     let error = answer.i16()?;
-    ensure!(error == 0, "a fetch was refused with error {error}");
+    ensure!(error == 0, "fetch failed with error code {error}");
     answer.i32()?;
     for _ in 0..answer.count()? {
         answer.text()?;
         for _ in 0..answer.count()? {
             let (index, error) = (answer.i32()?, answer.i16()?);
             if error != 0 {
-                bail!("partition {index} refused a fetch with error {error}");
+                bail!("fetch from partition {index} failed with error code {error}");
             }
             let high_watermark = answer.i64()?;
             answer.take(16)?;
@@ -92,7 +92,7 @@ pub(crate) fn fetched<'a>(
             answer.take(16 * aborted + 4)?;
             let length = answer.count()?;
             let records = answer.take(length)?;
-            let partition = usize::try_from(index).context("a partition below 0")?;
+            let partition = usize::try_from(index).context("negative partition index in fetch response")?;
             each(Fetched {
                 partition,
                 high_watermark,

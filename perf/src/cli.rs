@@ -28,7 +28,7 @@ use crate::tally::Outcome;
 use crate::times::{QUANTILES, Times};
 use crate::tune::{self, TunePlan};
 
-/// Measures brokers that speak the Kafka protocol.
+/// Benchmark Kafka-compatible brokers.
 #[derive(Parser)]
 #[command(name = "tailwater-perf", version)]
 struct Cli {
@@ -38,27 +38,27 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// A suite of measurements, with a report.
+    /// Run a benchmark suite and write a report.
     Run(RunArgs),
-    /// The table of goals: a broker beside its references and its peers, in interleaved rounds, as ratios
-    /// with their confidence.
+    /// Check the performance goals: measure the broker, hardware baselines and Kafka in interleaved rounds, and print
+    /// ratios with confidence intervals.
     Compare(CompareArgs),
-    /// A curve for each knob: shards, polling, engine, batches, memory and others.
+    /// Sweep each tuning knob (shards, polling, engine, batch size, memory and others) and chart the results.
     Tune(TuneArgs),
-    /// What the suites do not load: `flushes`, `idle`, `memory`, `start`, `restart`, `compaction`, `groups`,
-    /// `transactions`, `loads`. The broker is `$BROKER_BIN`, or the one that was built beside this program.
+    /// Run component benchmarks that the suites do not cover: `flushes`, `idle`, `memory`, `start`, `restart`,
+    /// `compaction`, `groups`, `transactions`, `loads`. Uses `$BROKER_BIN`, or the broker binary next to this program.
     Parts(PartsArgs),
-    /// The report of a run, written again from its rows.
+    /// Regenerate the report from a run's saved results.
     Report {
-        /// Where the run was written to.
+        /// Output directory of the run.
         #[arg(default_value = "target/perf")]
         dir: PathBuf,
     },
-    /// One load of your own making.
+    /// Run a single custom workload.
     Load(LoadArgs),
-    /// A sink that speaks the protocol and drops the data: the client's ceiling.
+    /// Run a fake broker that acknowledges and discards all records, to find a client's maximum throughput.
     Discard(DiscardArgs),
-    /// What `compare` starts for librdkafka as a producer.
+    /// Internal: the librdkafka producer subprocess that `compare` starts.
     #[command(hide = true)]
     Librdkafka {
         against: SocketAddr,
@@ -66,7 +66,7 @@ enum Command {
         warm_up_ms: u64,
         lasting_ms: u64,
     },
-    /// What is started for shards without a broker.
+    /// Internal: the subprocess that benchmarks the shard runtime without a broker.
     #[command(hide = true)]
     Bare { asked: String, lasting_ns: u64 },
 }
@@ -74,173 +74,172 @@ enum Command {
 #[derive(Args)]
 #[group(id = "broker-to-measure", required = true, args = ["against", "broker"])]
 struct RunArgs {
-    /// How much: `quick` takes at most 8 minutes, `full` at most an hour. What a run leaves out or breaks
-    /// off at is measured by the next one with the same `--out`.
+    /// Suite size: `quick` takes at most 8 minutes, `full` at most an hour. Rerun with the same `--out` to measure the
+    /// scenarios that are still missing.
     #[arg(long, value_enum, default_value = "quick")]
     suite: Extent,
-    /// A broker that runs already. Pin it to `--broker-cpu` for the references to be on its core.
+    /// Address of a running broker. Pin it to `--broker-cpu`, so that the baselines are measured on the same core.
     #[arg(long, value_name = "HOST:PORT")]
     against: Option<SocketAddr>,
-    /// A Tailwater to be started for the run, with one shard on `--broker-cpu`; adds the rows of
-    /// placement, shards and restart.
+    /// Tailwater binary to start for the run, with one shard on `--broker-cpu`. Adds the placement, shards and restart
+    /// scenarios.
     #[arg(long, value_name = "PROGRAM")]
     broker: Option<PathBuf>,
-    /// Further flags for it, such as `--broker-flag=--memory=1GiB`.
+    /// Extra broker flag, such as `--broker-flag=--memory=1GiB`. Repeatable.
     #[arg(long = "broker-flag", value_name = "FLAG", allow_hyphen_values = true)]
     broker_flags: Vec<String>,
-    /// What is measured: decides which rows there are and what an acknowledgement survives.
+    /// Type of broker under test. Selects the scenarios and the durability that the report states for them.
     #[arg(long, value_enum, default_value = "tailwater")]
     kind: Kind,
-    /// Where rows and report go; also the file system that the disk is measured on.
+    /// Output directory for results and the report. Disk benchmarks run on its file system.
     #[arg(long, value_name = "DIR", default_value = "target/perf")]
     out: PathBuf,
-    /// Default: the first core that this process may use.
+    /// CPU for the broker. Default: the first CPU available to this process.
     #[arg(long)]
     broker_cpu: Option<usize>,
-    /// Default: the last one.
+    /// CPUs for the client. Default: the last CPU available to this process.
     #[arg(long, value_delimiter = ',')]
     client_cpus: Vec<usize>,
-    /// Without a real Kafka beside it.
+    /// Skip the Apache Kafka scenarios.
     #[arg(long)]
     no_kafka: bool,
-    /// Only rows whose names hold this, such as `rate` or `reference-raw`.
+    /// Run only scenarios whose id contains this text, such as `rate` or `reference-raw`.
     #[arg(long, default_value = "")]
     only: String,
 }
 
 #[derive(Args)]
 struct CompareArgs {
-    /// The Tailwater to be started, with one shard on `--broker-cpu`.
+    /// Tailwater binary to start, with one shard on `--broker-cpu`.
     #[arg(
         long,
         value_name = "PROGRAM",
         default_value = "target/release/tailwater"
     )]
     broker: PathBuf,
-    /// Further flags for it.
+    /// Extra broker flag. Repeatable.
     #[arg(long = "broker-flag", value_name = "FLAG", allow_hyphen_values = true)]
     broker_flags: Vec<String>,
-    /// Rounds. A rerun with the same `--out` measures those that are missing.
+    /// Number of rounds. A rerun with the same `--out` measures only the missing ones.
     #[arg(long, default_value_t = 10)]
     rounds: usize,
-    /// How long a side is measured in a round.
+    /// Duration of each scenario in each round, in milliseconds.
     #[arg(long, default_value_t = 3000)]
     slice_ms: u64,
-    /// Where rounds and table go.
+    /// Output directory for results and the comparison table.
     #[arg(long, value_name = "DIR", default_value = "target/perf-compare")]
     out: PathBuf,
-    /// Default: the first core that this process may use.
+    /// CPU for the broker. Default: the first CPU available to this process.
     #[arg(long)]
     broker_cpu: Option<usize>,
-    /// Default: the last one.
+    /// CPUs for the client. Default: the last CPU available to this process.
     #[arg(long, value_delimiter = ',')]
     client_cpus: Vec<usize>,
-    /// Without a real Kafka.
+    /// Skip the Apache Kafka scenarios.
     #[arg(long)]
     no_kafka: bool,
-    /// Only goals whose lines hold this, such as `64 clients`.
+    /// Check only goals whose description contains this text, such as `64 clients`.
     #[arg(long, default_value = "")]
     only: String,
 }
 
 #[derive(Args)]
 struct TuneArgs {
-    /// The Tailwater to be started, anew for each position.
+    /// Tailwater binary. A new broker is started for each knob value.
     #[arg(
         long,
         value_name = "PROGRAM",
         default_value = "target/release/tailwater"
     )]
     broker: PathBuf,
-    /// Further flags for it.
+    /// Extra broker flag. Repeatable.
     #[arg(long = "broker-flag", value_name = "FLAG", allow_hyphen_values = true)]
     broker_flags: Vec<String>,
-    /// Rounds. A rerun with the same `--out` measures those that are missing.
+    /// Number of rounds. A rerun with the same `--out` measures only the missing ones.
     #[arg(long, default_value_t = 3)]
     rounds: usize,
-    /// How long a position is measured in a round.
+    /// Duration of each measurement in each round, in milliseconds.
     #[arg(long, default_value_t = 2500)]
     slice_ms: u64,
-    /// Where rounds, page and charts go.
+    /// Output directory for results, the report and charts.
     #[arg(long, value_name = "DIR", default_value = "target/perf-tune")]
     out: PathBuf,
-    /// The cores of more shards than one; of one the first. Default: the first core that this process
-    /// may use.
+    /// CPUs for the broker's shards; a single shard uses the first. Default: the first CPU available to this process.
     #[arg(long, value_delimiter = ',')]
     broker_cpus: Vec<usize>,
-    /// Default: the last one.
+    /// CPUs for the client. Default: the last CPU available to this process.
     #[arg(long, value_delimiter = ',')]
     client_cpus: Vec<usize>,
-    /// Only knobs whose names hold this, such as `poll`.
+    /// Sweep only knobs whose name contains this text, such as `poll`.
     #[arg(long, default_value = "")]
     only: String,
 }
 
 #[derive(Args)]
 struct PartsArgs {
-    /// Which. Default: all.
+    /// Benchmarks to run. Default: all.
     names: Vec<String>,
-    /// On the file system that is measured.
+    /// Working directory, on the file system to measure.
     #[arg(long, value_name = "DIR", default_value = "target/perf-parts")]
     dir: PathBuf,
-    /// Default: the first core that this process may use.
+    /// CPU for the broker. Default: the first CPU available to this process.
     #[arg(long)]
     broker_cpu: Option<usize>,
-    /// Default: the last one.
+    /// CPU for the client. Default: the last CPU available to this process.
     #[arg(long)]
     client_cpu: Option<usize>,
-    /// A tenth of the time, to see that everything works.
+    /// Run at a tenth of the size and duration, as a smoke test.
     #[arg(long)]
     quick: bool,
 }
 
 #[derive(Args)]
 struct LoadArgs {
-    /// The broker.
+    /// Address of the broker.
     #[arg(long, value_name = "HOST:PORT")]
     against: SocketAddr,
     #[command(flatten)]
     entrance: EntranceArgs,
-    /// Requests a second, sent when they are due whatever is unanswered. Without it: a closed loop.
+    /// Requests per second, sent on schedule regardless of outstanding responses (open loop). Default: closed loop.
     #[arg(long)]
     rate: Option<u64>,
-    /// Requests in flight on each connection of a closed loop.
+    /// Requests in flight per connection in a closed loop.
     #[arg(long, default_value_t = 1)]
     depth: usize,
-    /// 0, 1 or -1 (all).
+    /// Producer acks: 0, 1 or -1 (all).
     #[arg(long, default_value_t = -1, allow_hyphen_values = true, value_parser = clap::value_parser!(i16).range(-1..=1))]
     acks: i16,
-    /// Bytes of a record's value, its stamp of 8 among them.
+    /// Size of each record value in bytes, including an 8-byte timestamp.
     #[arg(long, default_value_t = 1024)]
     bytes: usize,
-    /// Bytes of a record's key.
+    /// Size of each record key in bytes.
     #[arg(long, default_value_t = 0)]
     key_bytes: usize,
-    /// Records in a batch.
+    /// Records per batch.
     #[arg(long, default_value_t = 1)]
     records: usize,
-    /// Batches in a request, each to another partition.
+    /// Batches per request, each for a different partition.
     #[arg(long, default_value_t = 1)]
     batches: usize,
     #[arg(long, default_value_t = 1)]
     partitions: usize,
     #[arg(long, default_value_t = 1)]
     connections: usize,
-    /// Consumers that wait for new records by parked fetches.
+    /// Number of consumers that long-poll for new records.
     #[arg(long, default_value_t = 0)]
     tail_readers: usize,
-    /// How the client waits.
+    /// Wait mode of the client.
     #[arg(long, value_enum, default_value = "spin")]
     wait: Wait,
-    /// The client's cores. Default: the last one that this process may use.
+    /// CPUs for the client. Default: the last CPU available to this process.
     #[arg(long, value_delimiter = ',')]
     client_cpus: Vec<usize>,
-    /// What the topic is made with, such as `write.caching=true`.
+    /// Topic configuration, such as `write.caching=true`. Repeatable.
     #[arg(long = "config", value_name = "KEY=VALUE")]
     configs: Vec<String>,
     #[arg(long, default_value_t = 10)]
     seconds: u64,
-    /// Write the raw histograms to a file: a line of HdrHistogram's V2 format in base64 for each.
+    /// Write the raw histograms to this file, one per line, in base64-encoded HdrHistogram V2 format.
     #[arg(long, value_name = "FILE")]
     histograms: Option<PathBuf>,
 }
@@ -249,15 +248,15 @@ struct LoadArgs {
 struct DiscardArgs {
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:9092")]
     listen: SocketAddr,
-    /// The core to pin it to.
+    /// CPU to pin the server to.
     #[arg(long)]
     cpu: Option<usize>,
-    /// How it waits.
+    /// Wait mode of the server.
     #[arg(long, value_enum, default_value = "park")]
     wait: Wait,
 }
 
-/// Does what the command line says.
+/// Parses the command line and runs the subcommand.
 pub(crate) fn run() -> anyhow::Result<()> {
     match Cli::parse().command {
         Command::Run(args) => {
@@ -404,7 +403,7 @@ fn one_load(args: &LoadArgs) -> anyhow::Result<()> {
     let configs = args.configs.iter().map(|config| {
         config
             .split_once('=')
-            .ok_or_else(|| anyhow::anyhow!("{config} is not KEY=VALUE"))
+            .ok_or_else(|| anyhow::anyhow!("invalid --config {config}: expected KEY=VALUE"))
     });
     let configs = configs.collect::<anyhow::Result<Vec<_>>>()?;
     let mut control = Control::enter(args.against, &load.entrance)?;
@@ -429,7 +428,7 @@ fn one_load(args: &LoadArgs) -> anyhow::Result<()> {
 
 fn tell(outcome: &Outcome) {
     println!(
-        "{:.0} records/s acknowledged, {} requests unanswered, {} records unread",
+        "{:.0} records/s acknowledged, {} requests without a response, {} records unread",
         outcome.per_second(),
         outcome.unanswered,
         outcome.unread
@@ -444,11 +443,11 @@ fn tell(outcome: &Outcome) {
     }
     let between = outcome.between_stops();
     if between.len() > 0 {
-        println!("{:18} {}", "between stops", line(&between));
+        println!("{:18} {}", "excl. host pauses", line(&between));
     }
 }
 
-/// The histograms of a load, all from the intended time on, in microseconds when they are told.
+/// Returns the histograms of a load with their names. All latencies are measured from the scheduled send time.
 fn kinds(outcome: &Outcome) -> [(&'static str, &Times); 3] {
     [
         ("latency", &outcome.latency),

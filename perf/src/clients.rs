@@ -1,8 +1,8 @@
-//! Producers that are not ours: librdkafka and the Java client, as they come, each a process of its
-//! own on the client's core. They say when they have warmed up and how much was acknowledged since.
+//! Third-party producers: librdkafka and the Java client. Each runs as a subprocess on the client's core and reports
+//! when its warm-up ends and how many records were acknowledged after that.
 //!
-//! Stock settings; acks=all is what both have by default. Records of 1 KiB that do not compress, no
-//! keys, to a topic of [`PARTITIONS`] partitions.
+//! Both use their default settings, which include acks=all. They send incompressible 1 KiB records without keys to a
+//! topic with [`PARTITIONS`] partitions.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::SocketAddr;
@@ -20,19 +20,19 @@ use rdkafka::producer::{BaseProducer, BaseRecord, DeliveryResult, Producer, Prod
 use crate::peers;
 use crate::suite::Client;
 
-/// Of the topic that is produced to.
+/// Partition count of the target topic.
 pub(crate) const PARTITIONS: usize = 16;
 
 const VALUE_BYTES: usize = 1024;
-/// A Java program is compiled while it runs.
+/// Java needs a longer warm-up for JIT compilation.
 const JAVA_WARM_UP: Duration = Duration::from_secs(6);
 const WARM_UP: Duration = Duration::from_secs(1);
-/// So long one that has failed may take to say why, and end.
+/// Time allowed for a failed client to print its error and exit.
 const COMPLAINT_MAX: Duration = Duration::from_secs(2);
-/// Records between two looks at the clock.
+/// Records sent between two clock reads.
 const STRIDE: usize = 256;
 
-/// What a client reached.
+/// The number of records acknowledged to a client, and the time that took.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Reached {
     pub(crate) records: u64,
@@ -45,8 +45,7 @@ impl Reached {
     }
 }
 
-/// Lets a client produce on core `cpu`; `at` is called when what counts begins and when it has
-/// ended.
+/// Runs a producer on core `cpu`. Calls `at` at the start and at the end of the measurement window.
 pub(crate) fn run(
     client: Client,
     addr: SocketAddr,
@@ -74,7 +73,7 @@ pub(crate) fn run(
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .context("taskset")?;
+        .context("cannot run taskset")?;
     peers::is_running(child.id(), true);
     let mut process = Process(child);
     let told = process.listen(at);
@@ -84,34 +83,34 @@ pub(crate) fn run(
     }
 }
 
-/// Ends when dropped.
+/// A client subprocess, killed on drop.
 struct Process(Child);
 
 impl Process {
-    /// `begin`, then `end RECORDS NANOSECONDS`.
+    /// Reads the client's two output lines: `begin`, then `end RECORDS NANOSECONDS`.
     fn listen(&mut self, mut at: impl FnMut()) -> anyhow::Result<Reached> {
-        let output = self.0.stdout.take().context("its output is piped")?;
+        let output = self.0.stdout.take().context("stdout is piped")?;
         let mut lines = BufReader::new(output).lines();
         let mut next = || lines.next().transpose();
-        let first = next()?.context("it ended before it had begun")?;
-        anyhow::ensure!(first == "begin", "it said {first:?}");
+        let first = next()?.context("the client exited during warm-up")?;
+        anyhow::ensure!(first == "begin", "unexpected client output {first:?}");
         at();
-        let last = next()?.context("it ended too early")?;
+        let last = next()?.context("the client exited before reporting a result")?;
         at();
         let mut words = last.strip_prefix("end ").unwrap_or_default().split(' ');
         let mut number = || words.next()?.parse::<u64>().ok();
         let reached = number().zip(number());
-        let (records, nanos) = reached.with_context(|| format!("it said {last:?}"))?;
+        let (records, nanos) = reached.with_context(|| format!("unexpected client output {last:?}"))?;
         Ok(Reached { records, nanos })
     }
 
-    /// The last thing that it said before it failed, if it has ended by itself.
+    /// Returns the last line that a failed client wrote to stderr, after giving it time to exit.
     fn complaint(&mut self) -> String {
         let began = Instant::now();
         while began.elapsed() < COMPLAINT_MAX && matches!(self.0.try_wait(), Ok(None)) {
             std::thread::sleep(Duration::from_millis(10));
         }
-        // One that still runs may go on complaining for ever.
+        // Kill the client first: stderr does not reach EOF while it runs.
         let _ = self.0.kill();
         let lines = self.0.stderr.take().map(|it| BufReader::new(it).lines());
         let last = lines.and_then(|lines| lines.map_while(Result::ok).last());
@@ -122,13 +121,13 @@ impl Process {
 impl Drop for Process {
     fn drop(&mut self) {
         peers::is_running(self.0.id(), false);
-        // It may have ended by itself.
+        // The process may already have exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// What came of the records that librdkafka was given.
+/// Delivery report counters of the librdkafka producer.
 #[derive(Default)]
 struct Delivered {
     acknowledged: AtomicU64,
@@ -152,7 +151,7 @@ impl ProducerContext for Deliveries {
     }
 }
 
-/// What the process of librdkafka does.
+/// Runs the librdkafka producer. This is the main function of its subprocess.
 pub(crate) fn librdkafka(
     addr: SocketAddr,
     topic: &str,
@@ -173,7 +172,7 @@ pub(crate) fn librdkafka(
         }
         producer.poll(Duration::ZERO);
         let refused = deliveries.0.refused.load(Ordering::Relaxed);
-        anyhow::ensure!(refused == 0, "{refused} records were refused");
+        anyhow::ensure!(refused == 0, "delivery of {refused} records failed");
         let acknowledged = deliveries.0.acknowledged.load(Ordering::Relaxed);
         match counted {
             None if began.elapsed() >= warm_up => {
@@ -191,7 +190,7 @@ pub(crate) fn librdkafka(
     }
 }
 
-/// Waits, taking deliveries, while its queue is full.
+/// Enqueues one record, polling for delivery reports while the producer's queue is full.
 fn give(producer: &BaseProducer<Deliveries>, topic: &str, value: &[u8]) -> anyhow::Result<()> {
     loop {
         let record = BaseRecord::<(), [u8]>::to(topic).payload(value);

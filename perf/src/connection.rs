@@ -1,4 +1,4 @@
-//! One non-blocking connection of a client: whole frames in and out.
+//! A non-blocking client connection that writes bytes and reads length-prefixed frames.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -9,12 +9,12 @@ use tailwater_client::{Thread, block_on};
 
 use crate::entrance::Entrance;
 
-/// Room for answers at the begin; an answer that needs more gets it.
+/// Initial size of the receive buffer. It grows for larger responses.
 const INBOX_BYTES: usize = 64 << 10;
-/// No answer is longer: an answer that claims to be is not Kafka's protocol.
+/// Maximum response size. A larger length prefix is treated as a protocol error.
 const ANSWER_BYTES_MAX: usize = 256 << 20;
 
-/// A socket, and the bytes of answers not yet taken.
+/// A socket with optional TLS and a buffer of received bytes.
 pub(crate) struct Connection {
     pub(crate) stream: TcpStream,
     tls: Option<Box<ClientConnection>>,
@@ -24,16 +24,16 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    /// Connects; from then on nothing blocks.
+    /// Connects and switches the socket to non-blocking mode.
     pub(crate) fn open(addr: SocketAddr) -> anyhow::Result<Self> {
         let stream =
-            TcpStream::connect(addr).with_context(|| format!("nobody answers at {addr}"))?;
+            TcpStream::connect(addr).with_context(|| format!("cannot connect to {addr}"))?;
         stream.set_nodelay(true)?;
         stream.set_nonblocking(true)?;
         Ok(Self::of(stream))
     }
 
-    /// Connects, and shakes hands and logs in where that is asked for; from then on nothing blocks.
+    /// Connects, performs the TLS handshake and SASL authentication if configured, and switches to non-blocking mode.
     pub(crate) fn enter(addr: SocketAddr, entrance: &Entrance) -> anyhow::Result<Self> {
         if entrance.is_open() {
             return Self::open(addr);
@@ -49,7 +49,7 @@ impl Connection {
         })
     }
 
-    /// Of a socket that does not block.
+    /// Wraps a non-blocking socket.
     pub(crate) fn of(stream: TcpStream) -> Self {
         Self {
             stream,
@@ -60,8 +60,8 @@ impl Connection {
         }
     }
 
-    /// Writes as much of `bytes` as there is room for, which may be none. What is encrypted waits for the next
-    /// write, or for [`Connection::flush`].
+    /// Writes as much of `bytes` as fits and returns the count, which may be 0. With TLS, the ciphertext stays buffered
+    /// until the next write or [`Connection::flush`].
     pub(crate) fn write(&mut self, bytes: &[u8]) -> anyhow::Result<usize> {
         if !self.flush()? {
             return Ok(0);
@@ -77,7 +77,7 @@ impl Connection {
         }
     }
 
-    /// Whether the socket has taken all that was written.
+    /// Writes buffered TLS data and returns whether the socket accepted all of it.
     pub(crate) fn flush(&mut self) -> anyhow::Result<bool> {
         let Some(tls) = &mut self.tls else {
             return Ok(true);
@@ -92,7 +92,7 @@ impl Connection {
         Ok(true)
     }
 
-    /// Reads once; false when nothing was there.
+    /// Reads once from the socket. Returns false if no data was available.
     pub(crate) fn fill(&mut self) -> anyhow::Result<bool> {
         self.make_room()?;
         let into = &mut self.inbox[self.end..];
@@ -101,7 +101,7 @@ impl Connection {
             Some(tls) => decrypted(&mut self.stream, tls, into),
         };
         match read {
-            Ok(0) => anyhow::bail!("the other side closed the connection"),
+            Ok(0) => anyhow::bail!("the peer closed the connection"),
             Ok(count) => {
                 self.end += count;
                 Ok(true)
@@ -111,7 +111,7 @@ impl Connection {
         }
     }
 
-    /// The next frame, without its length, if all of it is there.
+    /// Returns the next complete frame without its length prefix, if one is buffered.
     pub(crate) fn take(&mut self) -> Option<&[u8]> {
         let length = self.length()?;
         let begin = self.begin + 4;
@@ -132,9 +132,9 @@ impl Connection {
             (self.begin, self.end) = (0, 0);
         }
         let wanted = self.length().map_or(4096, |length| 4 + length);
-        ensure!(wanted <= ANSWER_BYTES_MAX, "a frame of {wanted} bytes");
-        // A frame that is there as a whole is taken before more is read, so there is always room to
-        // gain: behind the end, by moving, or by growing.
+        ensure!(wanted <= ANSWER_BYTES_MAX, "frame of {wanted} bytes exceeds the size limit");
+        // Callers take complete frames before reading more, so free space can always be found: after `end`, by
+        // compacting the buffer, or by growing it.
         if self.begin + wanted > self.inbox.len() || self.end == self.inbox.len() {
             self.inbox.copy_within(self.begin..self.end, 0);
             (self.begin, self.end) = (0, self.end - self.begin);
@@ -173,7 +173,7 @@ mod tests {
 
     use super::*;
 
-    /// Sends a frame back, after a pause in which its sender runs into a full socket.
+    /// Echoes one frame, after a pause that lets the sender fill its socket buffer.
     fn echo(mut peer: impl Read + Write) -> io::Result<()> {
         let mut length = [0; 4];
         peer.read_exact(&mut length)?;
@@ -185,7 +185,7 @@ mod tests {
         peer.flush()
     }
 
-    /// Answers ApiVersions with none.
+    /// Responds to ApiVersions with an empty list of APIs.
     fn greet(mut peer: impl Read + Write) -> io::Result<()> {
         let mut length = [0; 4];
         peer.read_exact(&mut length)?;
@@ -236,7 +236,7 @@ mod tests {
             was_full |= count == 0;
             written += count;
         }
-        assert!(was_full, "the socket took 16 MiB at once");
+        assert!(was_full, "expected 16 MiB to fill the socket buffer");
         let answer = loop {
             connection.fill().unwrap();
             if let Some(answer) = connection.take() {

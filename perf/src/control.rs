@@ -1,4 +1,4 @@
-//! What is asked of a broker before and after a load: its versions, topics to be made and deleted.
+//! Admin requests sent before and after a load: version checks, topic creation and topic deletion.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,19 +10,19 @@ use tailwater_client::{Client, ConfigChange, NewTopic as Topic, Thread, When, bl
 use crate::entrance::Entrance;
 use crate::frames::{FETCH, PRODUCE};
 
-/// How long a new topic may take to be served.
+/// Timeout for a new topic to become available.
 const SERVED_MAX: Duration = Duration::from_secs(60);
 const LOOK: Duration = Duration::from_millis(5);
 
-/// Offsets are told by who serves a partition.
+/// ListOffsets key and version. The request succeeds only once a partition's leader is serving.
 const LIST_OFFSETS: (i16, i16) = (2, 1);
 
-/// A client for questions.
+/// A blocking client for admin requests.
 pub(crate) struct Control {
     client: Client<Thread>,
 }
 
-/// A topic to be made.
+/// A topic to create.
 #[derive(Clone, Debug)]
 pub(crate) struct NewTopic<'a> {
     pub(crate) name: &'a str,
@@ -31,12 +31,12 @@ pub(crate) struct NewTopic<'a> {
 }
 
 impl Control {
-    /// Connects to a broker that lets everybody in.
+    /// Connects without TLS or authentication.
     pub(crate) fn open(addr: SocketAddr) -> anyhow::Result<Self> {
         Self::enter(addr, &Entrance::default())
     }
 
-    /// Connects.
+    /// Connects with the given TLS and SASL settings.
     pub(crate) fn enter(addr: SocketAddr, entrance: &Entrance) -> anyhow::Result<Self> {
         let client = block_on(Client::connect(Thread::default(), entrance.config(addr)))?;
         Ok(Self { client })
@@ -46,20 +46,21 @@ impl Control {
         Ok(block_on(self.client.speaks(key, version))?)
     }
 
-    /// Fails unless the broker speaks the versions that the hot path is written in.
+    /// Fails unless the broker supports the Produce version, and with `reads` the Fetch version, that the load
+    /// generator sends.
     pub(crate) fn check_versions(&mut self, reads: bool) -> anyhow::Result<()> {
         for api in [PRODUCE, FETCH] {
             let needed = api == PRODUCE || reads;
             let (key, version) = api;
             ensure!(
                 !needed || self.speaks(api)?,
-                "the broker does not speak version {version} of API {key}"
+                "the broker does not support version {version} of API {key}"
             );
         }
         Ok(())
     }
 
-    /// Makes a topic and waits until all its partitions are served.
+    /// Creates a topic and waits until all its partitions are available.
     pub(crate) fn create(&mut self, topic: &NewTopic<'_>) -> anyhow::Result<()> {
         let own = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
         let new = Topic {
@@ -69,18 +70,18 @@ impl Control {
             configs: topic.configs.iter().map(own).collect(),
         };
         block_on(self.client.create_topic(&new, false))?;
-        // A sink that serves nothing takes everything at once.
+        // The `discard` sink does not support ListOffsets, and accepts records immediately.
         let tells = self.speaks(LIST_OFFSETS)?;
         let began = Instant::now();
         while self.leaders(topic.name)? < topic.partitions || tells && !self.is_served(topic) {
             let name = topic.name;
-            ensure!(began.elapsed() < SERVED_MAX, "topic {name} is not served");
+            ensure!(began.elapsed() < SERVED_MAX, "timed out waiting for topic {name}");
             std::thread::sleep(LOOK);
         }
         Ok(())
     }
 
-    /// How many of its partitions have a leader.
+    /// Returns the number of the topic's partitions that have a leader.
     pub(crate) fn leaders(&mut self, topic: &str) -> anyhow::Result<usize> {
         let cluster = block_on(self.client.describe(Some(&[topic])))?;
         let partitions = cluster.topics.get(topic).map(|topic| &topic.partitions);
@@ -88,7 +89,8 @@ impl Control {
         Ok(partitions.filter(|one| one.leader.is_some()).count())
     }
 
-    /// Kafka names leaders before they serve.
+    /// Returns whether ListOffsets succeeds for all partitions. Kafka advertises leaders before they are ready to
+    /// serve.
     fn is_served(&mut self, topic: &NewTopic<'_>) -> bool {
         let name: Arc<str> = Arc::from(topic.name);
         let partitions = i32::try_from(topic.partitions).unwrap_or(0);
@@ -97,13 +99,13 @@ impl Control {
         block_on(self.client.offsets(&places)).is_ok()
     }
 
-    /// The first offset of a topic's partition 0.
+    /// Returns the log start offset of the topic's partition 0.
     pub(crate) fn log_start(&mut self, topic: &str) -> anyhow::Result<i64> {
         let place = [(Arc::from(topic), 0, When::Earliest)];
-        block_on(self.client.offsets(&place))?[0].context("no first offset")
+        block_on(self.client.offsets(&place))?[0].context("ListOffsets returned no log start offset")
     }
 
-    /// Sets configurations of a topic that is there.
+    /// Sets configuration values of an existing topic.
     pub(crate) fn alter(&mut self, topic: &str, configs: &[(&str, &str)]) -> anyhow::Result<()> {
         let set = |(name, value): &(&str, &str)| {
             ConfigChange::Set((*name).to_owned(), (*value).to_owned())
@@ -118,7 +120,7 @@ impl Control {
     }
 }
 
-/// How long a broker takes until it answers ApiVersions, asked again and again from `began` on.
+/// Retries until the broker responds to ApiVersions and returns the time since `began`.
 pub(crate) fn await_answer(
     addr: SocketAddr,
     began: Instant,

@@ -1,4 +1,4 @@
-//! A run of a suite: rounds of all rows, each kept as a file as soon as it is measured.
+//! Runs a suite: measures all scenarios in rounds and saves each result to a file immediately.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -13,7 +13,7 @@ use crate::report;
 use crate::store::{Configuration, Record, Scratch, Store, build_of, own_build};
 use crate::suite::{self, Core, Extent, Kind, Row, Seat};
 
-/// What to run.
+/// Options of a suite run.
 pub(crate) struct RunPlan {
     pub(crate) extent: Extent,
     pub(crate) kind: Kind,
@@ -24,11 +24,12 @@ pub(crate) struct RunPlan {
     pub(crate) broker_cpu: usize,
     pub(crate) client_cpus: Vec<usize>,
     pub(crate) with_kafka: bool,
-    /// Only rows whose names hold this.
+    /// Only scenarios whose id contains this text are run.
     pub(crate) only: String,
 }
 
-/// Rounds, how long a row is measured in each, and after what time no row is begun any more.
+/// Returns the number of rounds, the duration of each measurement and the time limit after which no scenario is
+/// started.
 fn bounds(extent: Extent) -> (usize, Duration, Duration) {
     match extent {
         Extent::Quick => (
@@ -40,10 +41,10 @@ fn bounds(extent: Extent) -> (usize, Duration, Duration) {
     }
 }
 
-/// A rate that a broker acknowledges less than this part of is beyond what it can do.
+/// Fraction of the offered rate that the broker must acknowledge for the rate to count as sustained.
 const SUSTAINED: f64 = 0.95;
 
-/// Runs what is not done yet and writes the report.
+/// Runs the scenarios that have no result yet and writes the report.
 pub(crate) fn run(plan: RunPlan) -> anyhow::Result<()> {
     let (rounds, slice, time) = bounds(plan.extent);
     let began = Instant::now();
@@ -69,11 +70,11 @@ pub(crate) fn run(plan: RunPlan) -> anyhow::Result<()> {
     let (all, mut done) = (todo(&store), 0);
     if all > 0 {
         let scratch = Scratch::new(&plan.out)?;
-        // Of one core: what runs there ends before something is started on the other.
+        // The testbed for the current broker core. It is shut down before one is started on the other core.
         let mut lab: Option<(Core, Lab)> = None;
         for round in 0..rounds {
             let on = seat(round).on;
-            // What is not sustained once is not asked for at a higher rate in that round.
+            // Once a rate is not sustained, higher rates are skipped for the rest of the round.
             let mut knee = false;
             for row in in_turn(&rows_of(round), round, rounds)
                 .into_iter()
@@ -105,16 +106,16 @@ pub(crate) fn run(plan: RunPlan) -> anyhow::Result<()> {
     }
     let left = todo(&store);
     if left > 0 {
-        println!("{left} rows are left: the same command goes on with them");
+        println!("{left} measurements remain; run the same command again to resume");
     }
     report::write(&store, &configuration, &machine)?;
     Ok(())
 }
 
-/// `knee`: a rate of this round was not sustained.
+/// Measures one scenario. `knee` records whether a rate in this round was not sustained.
 fn measure(lab: &mut Lab, row: &Row, knee: &mut bool) -> anyhow::Result<Measured> {
     let is_rate = row.suite == "rate";
-    ensure!(!(is_rate && *knee), "beyond the knee");
+    ensure!(!(is_rate && *knee), "a lower rate was not sustained");
     let measured = lab.measure(&row.work);
     let sustained = measured.as_ref().is_ok_and(|it| is_sustained(row, it));
     *knee |= is_rate && !sustained;
@@ -140,7 +141,7 @@ fn configuration(plan: &RunPlan, rounds: usize, slice: Duration) -> anyhow::Resu
     })
 }
 
-/// On the other core the broker has that of the clients, and they have its own.
+/// Returns the testbed plan. With `Core::Client`, the broker and the client swap cores.
 fn lab_plan(
     plan: &RunPlan,
     on: Core,
@@ -163,8 +164,8 @@ fn lab_plan(
     })
 }
 
-/// The suites of a round, each as a whole and in its order; each round begins with another one, so that
-/// none is always the first after the same other.
+/// Returns the scenarios of a round, keeping each suite together and in order. Each round starts with a different
+/// suite, to reduce ordering bias.
 fn in_turn(rows: &[Row], round: usize, rounds: usize) -> Vec<&Row> {
     let suites: Vec<&[Row]> = rows.chunk_by(|a, b| a.suite == b.suite).collect();
     let shift = round * suites.len() / rounds;
@@ -177,7 +178,7 @@ fn in_turn(rows: &[Row], round: usize, rounds: usize) -> Vec<&Row> {
         .collect()
 }
 
-/// Whether a load at a rate had it acknowledged.
+/// Returns whether an open-loop scenario reached its offered rate. Always true for other scenarios.
 pub(crate) fn is_sustained(row: &Row, measured: &Measured) -> bool {
     let Some(workload) = row.work.load() else {
         return true;
@@ -189,7 +190,7 @@ pub(crate) fn is_sustained(row: &Row, measured: &Measured) -> bool {
     reached >= SUSTAINED * rate as f64
 }
 
-/// What is kept of a row.
+/// Converts a measurement, or the error that prevented it, into a result to store.
 pub(crate) fn record(
     row: &Row,
     round: usize,

@@ -1,4 +1,4 @@
-//! How a client gets into a broker that lets not everybody in.
+//! TLS and SASL settings of the load generator.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use tailwater_client::security::Scram;
 use tailwater_client::security::tls::{ClientTls, Keystore, Secret};
 use tailwater_client::{Address, Config, Login};
 
-/// What connections are encrypted with, and who logs in; neither by default.
+/// TLS configuration and SASL credentials. The default has neither.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Entrance {
     pub(crate) tls: Option<Arc<rustls::ClientConfig>>,
@@ -18,12 +18,12 @@ pub(crate) struct Entrance {
 }
 
 impl Entrance {
-    /// Whether nothing is asked of who comes.
+    /// Returns whether neither TLS nor SASL is configured.
     pub(crate) fn is_open(&self) -> bool {
         self.tls.is_none() && self.login.is_none()
     }
 
-    /// For a client of the broker at `addr`.
+    /// Returns the client configuration for the broker at `addr`.
     pub(crate) fn config(&self, addr: SocketAddr) -> Config {
         let mut config = Config::new(vec![Address {
             host: addr.ip().to_string(),
@@ -38,22 +38,22 @@ impl Entrance {
 
 #[derive(Args)]
 pub(crate) struct EntranceArgs {
-    /// Encrypts; this PEM file has who signs the broker's certificate.
+    /// Enable TLS and trust the CA certificates in this PEM file.
     #[arg(long, value_name = "FILE")]
     tls_ca: Option<PathBuf>,
-    /// Who logs in.
+    /// SASL user name.
     #[arg(long, value_name = "NAME", requires = "password_file")]
     user: Option<String>,
-    /// Its first line is the user's password, or the token of OAUTHBEARER.
+    /// File whose first line is the SASL password, or the token for OAUTHBEARER.
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
-    /// SCRAM-SHA-256, SCRAM-SHA-512, PLAIN or OAUTHBEARER.
+    /// SASL mechanism: SCRAM-SHA-256, SCRAM-SHA-512, PLAIN or OAUTHBEARER.
     #[arg(long, default_value = "SCRAM-SHA-512", requires = "password_file")]
     mechanism: String,
 }
 
 impl EntranceArgs {
-    /// Reads the files.
+    /// Loads the CA and password files.
     pub(crate) fn read(&self) -> anyhow::Result<Entrance> {
         let tls = self.tls_ca.as_ref().map(|path| {
             let tls = ClientTls {
@@ -77,7 +77,7 @@ impl EntranceArgs {
         if mechanism == "OAUTHBEARER" {
             return Ok(Login::OAuthBearer(password));
         }
-        let user = self.user.clone().context("a password needs its --user")?;
+        let user = self.user.clone().context("--password-file requires --user")?;
         match Scram::from_name(mechanism) {
             _ if mechanism == "PLAIN" => Ok(Login::Plain { user, password }),
             Some(mechanism) => Ok(Login::Scram {
@@ -86,7 +86,7 @@ impl EntranceArgs {
                 password,
                 by_token: false,
             }),
-            None => bail!("no mechanism is called {mechanism}"),
+            None => bail!("unknown SASL mechanism {mechanism}"),
         }
     }
 }

@@ -1,8 +1,8 @@
-//! Requests of the hot path, encoded once and patched in place for each send: Produce 7, Fetch 11.
+//! Produce v7 and Fetch v11 requests, encoded once and patched in place for each send.
 //!
-//! Sending allocates nothing: a frame is a template whose correlation id, partitions, stamps and
-//! checksums are overwritten. Every record's value begins with a stamp: the nanosecond at which its
-//! request was *meant* to be sent, eight bytes, big-endian.
+//! Sending does not allocate: a frame is a template whose correlation id, partitions, timestamps and checksums are
+//! overwritten. Every record value starts with a timestamp ("stamp"): the *scheduled* send time of its request in
+//! nanoseconds, as eight big-endian bytes.
 
 use anyhow::{Context, ensure};
 use tailwater_client::Frame;
@@ -10,27 +10,27 @@ use tailwater_record::{BatchBuilder, HEADER_BYTES, NewRecord, RecordIter, comput
 
 use crate::clock;
 
-/// Versions that brokers of the last years and 4.x speak alike.
+/// Produce API key and version, supported by both Kafka 4.x and older brokers.
 pub(crate) const PRODUCE: (i16, i16) = (0, 7);
-/// See [`PRODUCE`].
+/// Fetch API key and version, supported by both Kafka 4.x and older brokers.
 pub(crate) const FETCH: (i16, i16) = (1, 11);
 
-/// A stamp at the begin of each record's value.
+/// Size of the timestamp at the start of each record value.
 pub(crate) const STAMP_BYTES: usize = 8;
 
-/// Where a batch has its checksum.
+/// Byte offset of the CRC in a record batch.
 const CRC_AT: usize = 17;
 
-/// What a produce request is made of.
+/// The sizes and counts that make up a produce request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Shape {
-    /// Bytes of a record's value, the stamp among them.
+    /// Size of each record value, including the timestamp.
     pub(crate) value_bytes: usize,
-    /// Bytes of a record's key; without keys 0.
+    /// Size of each record key; 0 for no keys.
     pub(crate) key_bytes: usize,
-    /// Records in a batch.
+    /// Records per batch.
     pub(crate) records: usize,
-    /// Batches in a request, each to another partition.
+    /// Batches per request, each for a different partition.
     pub(crate) batches: usize,
 }
 
@@ -42,7 +42,7 @@ fn put(bytes: &mut [u8], at: usize, value: &[u8]) {
     bytes[at..at + value.len()].copy_from_slice(value);
 }
 
-/// A produce request to be sent again and again.
+/// A reusable encoded produce request.
 pub(crate) struct ProduceFrame {
     bytes: Vec<u8>,
     batches: Vec<BatchAt>,
@@ -56,16 +56,15 @@ struct BatchAt {
 }
 
 impl ProduceFrame {
-    /// A request of `shape` to `topic`. Values and keys are bytes that do not compress, made from
-    /// `seed`.
+    /// Encodes a request of `shape` for `topic`. Keys and values are incompressible bytes generated from `seed`.
     pub(crate) fn new(topic: &str, acks: i16, shape: Shape, seed: u64) -> anyhow::Result<Self> {
         ensure!(
             shape.value_bytes >= STAMP_BYTES,
-            "a record needs {STAMP_BYTES} bytes for its stamp"
+            "record values must be at least {STAMP_BYTES} bytes to hold the timestamp"
         );
         ensure!(
             shape.records > 0 && shape.batches > 0,
-            "a request without records"
+            "a request needs at least one batch and one record"
         );
         let mut noise = Noise::new(seed);
         let frame = request(PRODUCE).i16(-1).i16(acks).i32(30_000);
@@ -95,8 +94,8 @@ impl ProduceFrame {
         })
     }
 
-    /// Makes it the request number `correlation`, due at `intended_ns`, for `batches` partitions in
-    /// turn from `partition` on.
+    /// Patches in the correlation id and the scheduled send time `intended_ns`, and assigns the batches to consecutive
+    /// partitions starting at `partition`, modulo `partitions`.
     pub(crate) fn stamp(
         &mut self,
         correlation: i32,
@@ -111,23 +110,23 @@ impl ProduceFrame {
         );
         for (index, at) in self.batches.iter().enumerate() {
             let partition =
-                i32::try_from((partition + index) % partitions).expect("few partitions");
+                i32::try_from((partition + index) % partitions).expect("partition fits in i32");
             put(&mut self.bytes, at.partition_at, &partition.to_be_bytes());
             for stamp_at in &at.stamps {
                 put(&mut self.bytes, *stamp_at, &intended_ns.to_be_bytes());
             }
-            let crc = computed_crc(&self.bytes[at.begin..at.end]).expect("it has a header");
+            let crc = computed_crc(&self.bytes[at.begin..at.end]).expect("the batch has a header");
             put(&mut self.bytes, at.begin + CRC_AT, &crc.to_be_bytes());
         }
     }
 
-    /// As it goes to the socket.
+    /// Returns the encoded frame, including its length prefix.
     pub(crate) fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 }
 
-/// One uncompressed batch.
+/// Builds one uncompressed batch.
 fn batch(shape: Shape, noise: &mut Noise) -> Vec<u8> {
     let mut builder = BatchBuilder::new();
     for _ in 0..shape.records {
@@ -142,53 +141,53 @@ fn batch(shape: Shape, noise: &mut Noise) -> Vec<u8> {
     builder.build().to_vec()
 }
 
-/// Where the values of a batch begin.
+/// Returns the byte offset of each record value in `batch`.
 fn stamps_of(batch: &[u8]) -> anyhow::Result<Vec<usize>> {
     let (header, payload) = batch.split_at(HEADER_BYTES);
     let count = i32::from_be_bytes(header[HEADER_BYTES - 4..].try_into()?);
     let place = |value: &[u8]| value.as_ptr() as usize - batch.as_ptr() as usize;
     RecordIter::new(payload, count)
-        .map(|record| Ok(place(record?.value.context("a record without a value")?)))
+        .map(|record| Ok(place(record?.value.context("record has no value")?)))
         .collect()
 }
 
-/// Reads the stamp of each record of `records`, whole batches one after the other. Returns the offset
-/// behind the last whole batch, if there is one.
+/// Calls `stamp` with the timestamp of each record in the complete batches of `records`. Returns the offset after the
+/// last complete batch, if there is one.
 pub(crate) fn read_stamps(
     records: &[u8],
     mut stamp: impl FnMut(u64),
 ) -> anyhow::Result<Option<i64>> {
     let mut next = None;
-    // The last batch of an answer may be cut off: it comes again.
+    // The last batch of a response may be truncated. The next fetch returns it again.
     for batch in tailwater_record::batches(records).map_while(Result::ok) {
         let header = &batch.header;
         next = Some(header.base_offset + i64::from(header.last_offset_delta) + 1);
         let payload = &records[batch.range.start + HEADER_BYTES..batch.range.end];
         for record in RecordIter::new(payload, header.record_count) {
             let value = record?.value.unwrap_or_default();
-            let bytes = value.first_chunk().context("a record without a stamp")?;
+            let bytes = value.first_chunk().context("record value is too short for a timestamp")?;
             stamp(u64::from_be_bytes(*bytes));
         }
     }
     Ok(next)
 }
 
-/// The offset behind the last whole batch, without looking at its records.
+/// Returns the offset after the last complete batch, without parsing records.
 pub(crate) fn next_offset(records: &[u8]) -> Option<i64> {
     let batches = tailwater_record::batches(records).map_while(Result::ok);
     let last = batches.last()?.header;
     Some(last.base_offset + i64::from(last.last_offset_delta) + 1)
 }
 
-/// A fetch request, outside any session, to be sent again and again.
+/// A reusable encoded fetch request that uses no fetch session.
 pub(crate) struct FetchFrame {
     bytes: Vec<u8>,
     offsets: Vec<usize>,
 }
 
 impl FetchFrame {
-    /// For all of `partitions` partitions: parks for `wait_ms` until there is a byte, and returns at
-    /// most `bytes_max`, `partition_bytes_max` of a partition.
+    /// Encodes a fetch of `partitions` partitions that waits up to `wait_ms` for one byte. `bytes_max` limits both the
+    /// response and each partition.
     pub(crate) fn new(topic: &str, partitions: usize, wait_ms: i32, bytes_max: i32) -> Self {
         let frame = request(FETCH).i32(-1).i32(wait_ms).i32(1).i32(bytes_max);
         let frame = frame.i8(0).i32(0).i32(-1).count(1);
@@ -206,7 +205,7 @@ impl FetchFrame {
         }
     }
 
-    /// Where to read a partition from next.
+    /// Sets the fetch offset of a partition.
     pub(crate) fn set_offset(&mut self, partition: usize, offset: i64) {
         put(
             &mut self.bytes,
@@ -215,7 +214,7 @@ impl FetchFrame {
         );
     }
 
-    /// Makes it the request number `correlation`.
+    /// Patches in the correlation id.
     pub(crate) fn stamp(&mut self, correlation: i32) {
         put(
             &mut self.bytes,
@@ -224,13 +223,13 @@ impl FetchFrame {
         );
     }
 
-    /// As it goes to the socket.
+    /// Returns the encoded frame, including its length prefix.
     pub(crate) fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 }
 
-/// Bytes that do not compress, the same for the same seed.
+/// A seeded SplitMix64 generator, used for reproducible incompressible payloads.
 pub(crate) struct Noise(u64);
 
 impl Noise {

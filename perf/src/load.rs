@@ -1,5 +1,5 @@
-//! A load: connections that produce, in an open or a closed loop, and connections that consume, on
-//! pinned threads of the client's cores.
+//! The load generator: open- or closed-loop producer connections and consumer connections, driven by threads pinned to
+//! the client's cores.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,56 +18,56 @@ use crate::schedule::{Schedule, Window};
 use crate::stops::Stops;
 use crate::tally::{Outcome, Shared, Tally};
 
-/// When requests are sent.
+/// The rule that decides when requests are sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pace {
-    /// `depth` in flight on each connection: the next goes out when an answer has come.
+    /// Closed loop: each connection keeps `depth` requests in flight and sends the next when a response arrives.
     Closed { depth: usize },
-    /// So many a second over all connections in turn, whatever is still unanswered.
+    /// Open loop: `rate` requests per second, round-robin over all connections, regardless of outstanding responses.
     Open { rate: u64 },
 }
 
-/// What to do to a broker.
+/// The specification of one load.
 #[derive(Clone, Debug)]
 pub(crate) struct Load {
     pub(crate) addr: SocketAddr,
     pub(crate) entrance: Entrance,
-    /// A new topic: readers of the tail begin at offset 0.
+    /// Must be a new topic, because tail consumers start at offset 0.
     pub(crate) topic: String,
     pub(crate) partitions: usize,
     pub(crate) acks: i16,
     pub(crate) shape: Shape,
-    /// Connections that produce.
+    /// Number of producer connections.
     pub(crate) connections: usize,
     pub(crate) pace: Pace,
     pub(crate) wait: Wait,
     pub(crate) readers: Vec<ReaderPlan>,
-    /// One thread on each.
+    /// CPUs to run on, with one thread per CPU.
     pub(crate) cpus: Vec<usize>,
     pub(crate) warm_up_ns: u64,
     pub(crate) lasting_ns: u64,
 }
 
-/// From opening the sockets to the first request.
+/// Delay between opening the sockets and sending the first request.
 const LEAD_NS: u64 = 20_000_000;
-/// So long answers are waited for after the last request was due.
+/// Time to wait for responses after the measurement window ends.
 const DRAIN_NS: u64 = 5 * SECOND_NS;
 
-/// Carries a load out.
+/// Runs a load and returns its results.
 pub(crate) fn run(load: &Load) -> anyhow::Result<Outcome> {
-    ensure!(!load.cpus.is_empty(), "a load needs a core");
+    ensure!(!load.cpus.is_empty(), "a load needs at least one CPU");
     ensure!(
         load.partitions > 0 && load.shape.batches <= load.partitions,
-        "more batches than partitions"
+        "a load needs at least one partition, and no more batches per request than partitions"
     );
     let closed = matches!(load.pace, Pace::Closed { .. });
     ensure!(
         load.acks != 0 || !closed,
-        "acks=0 has no answers that a closed loop could wait for"
+        "acks=0 requires --rate: a closed loop needs responses"
     );
     ensure!(
         !matches!(load.pace, Pace::Open { rate: 0 }),
-        "a rate of nothing"
+        "the rate must be greater than 0"
     );
     let threads = load.cpus.len().min(load.connections.max(1));
     let shared = Arc::new(Shared::default());
@@ -99,7 +99,7 @@ pub(crate) fn run(load: &Load) -> anyhow::Result<Outcome> {
         let joined = running.into_iter().map(|thread| thread.join());
         joined
             .map(|ended| {
-                ended.unwrap_or_else(|_| Err(anyhow::anyhow!("a client's thread panicked")))
+                ended.unwrap_or_else(|_| Err(anyhow::anyhow!("a load generator thread panicked")))
             })
             .collect()
     });
@@ -122,14 +122,14 @@ struct Worker {
     threads: usize,
     warm_up_ns: u64,
     lasting_ns: u64,
-    /// Whether anybody reads the tail, on any thread.
+    /// Whether any thread has a tail consumer.
     reads_tail: bool,
     expects_answers: bool,
     shared: Arc<Shared>,
 }
 
 impl Worker {
-    /// Connections `thread`, `thread + threads` and so on; the first thread has the readers.
+    /// Opens producer connections `thread`, `thread + threads` and so on. Thread 0 also opens all consumers.
     fn open(
         load: &Load,
         thread: usize,
@@ -235,7 +235,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Sends everything that is due by now; says when the next is.
+    /// Sends every request that is due and returns the time of the next one.
     fn send_due(
         &mut self,
         schedule: &Schedule,
@@ -249,7 +249,7 @@ impl Worker {
             if due_ns >= tally.window.end_ns || due_ns > now_ns {
                 return Ok(due_ns.min(tally.window.end_ns));
             }
-            let number = usize::try_from(*index % count).context("a connection's number")?;
+            let number = usize::try_from(*index % count).context("connection index out of range")?;
             self.producers[number].push(due_ns);
             self.pump(number, tally)?;
             *index += 1;
@@ -267,7 +267,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Takes what has come, and sends what can be sent again.
+    /// Processes received responses and resumes blocked writes.
     fn look(&mut self, next_ns: u64, window: Window, tally: &mut Tally) -> anyhow::Result<()> {
         let until_ns = if clock::now_ns() < next_ns {
             next_ns
@@ -299,7 +299,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Whether the readers of the tail have all that was sent, by any thread.
+    /// Returns whether the tail consumers have received every record sent by any thread.
     fn readers_are_done(&self) -> bool {
         let all_silent = self.shared.silent.load(Ordering::Acquire) == self.threads;
         let sent = self.shared.sent_records.load(Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! The machine that is measured on: cores, kernel, disk, and what else it is doing.
+//! Information about the benchmark machine (CPUs, kernel, disk, load), CPU pinning and process statistics.
 
 use std::fs;
 use std::path::Path;
@@ -10,23 +10,23 @@ use serde::{Deserialize, Serialize};
 
 use crate::clock::SECOND_NS;
 
-/// Pins the calling thread.
+/// Pins the calling thread to `cpu`.
 pub(crate) fn pin(cpu: usize) -> anyhow::Result<()> {
     let mut set = CpuSet::new();
     set.set(cpu);
     sched_setaffinity(None, &set)
-        .with_context(|| format!("core {cpu} is not one that this process may use"))
+        .with_context(|| format!("cannot pin to CPU {cpu}: not available to this process"))
 }
 
-/// The cores that this process may use, in order.
+/// Returns the CPUs in this process's affinity mask, in ascending order.
 pub(crate) fn usable_cpus() -> anyhow::Result<Vec<usize>> {
-    let set = sched_getaffinity(None).context("the affinity of this process")?;
+    let set = sched_getaffinity(None).context("cannot read the CPU affinity of this process")?;
     Ok((0..CpuSet::MAX_CPU)
         .filter(|cpu| set.is_set(*cpu))
         .collect())
 }
 
-/// Runs something on a thread of its own, pinned: what is started from this one does not inherit it.
+/// Runs `work` on a new thread pinned to `cpu`, so that the caller and its later children stay unpinned.
 pub(crate) fn on_cpu<T: Send>(
     cpu: usize,
     work: impl FnOnce() -> anyhow::Result<T> + Send,
@@ -39,7 +39,7 @@ pub(crate) fn on_cpu<T: Send>(
     ended.unwrap_or_else(|_| Err(anyhow::anyhow!("a pinned thread panicked")))
 }
 
-/// Where figures come from. Written beside each.
+/// A description of the benchmark machine, stored with the results.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Machine {
     pub(crate) cores: usize,
@@ -48,15 +48,15 @@ pub(crate) struct Machine {
     pub(crate) kernel: String,
     pub(crate) device: String,
     pub(crate) write_cache: String,
-    /// The cores that take the disks' interrupts.
+    /// The cores that handle disk interrupts.
     pub(crate) disk_interrupt_cores: Vec<usize>,
     pub(crate) load: String,
-    /// Of the working directory; `unknown` outside a checkout.
+    /// Git commit of the working directory, or `unknown` outside a checkout.
     pub(crate) commit: String,
 }
 
 impl Machine {
-    /// This one, with the disk that `dir` is on.
+    /// Describes this machine and the disk that holds `dir`.
     pub(crate) fn describe(dir: &Path) -> anyhow::Result<Self> {
         let path = dir.to_string_lossy();
         let device = said("findmnt", &["-no", "SOURCE,FSTYPE,OPTIONS", "-T", &path]);
@@ -73,7 +73,7 @@ impl Machine {
         })
     }
 
-    /// One line.
+    /// Formats the description as one line.
     pub(crate) fn line(&self) -> String {
         format!(
             "{} cores ({}), {}, kernel {}, disk {} (write cache: {}; interrupts on cores {:?}), load {}, commit {}",
@@ -90,7 +90,7 @@ impl Machine {
     }
 }
 
-/// The machine's load averages.
+/// Returns the machine's load averages.
 pub(crate) fn load() -> String {
     let text = fs::read_to_string("/proc/loadavg").unwrap_or_default();
     text.split_whitespace()
@@ -99,7 +99,7 @@ pub(crate) fn load() -> String {
         .join(" ")
 }
 
-/// The name in /sys/block of what a directory is on.
+/// Returns the name in /sys/block of the device that holds `dir`.
 pub(crate) fn block_device(dir: &Path) -> Option<String> {
     let source = said("findmnt", &["-no", "SOURCE", "-T", &dir.to_string_lossy()]);
     let name = source.rsplit('/').next()?.to_owned();
@@ -115,7 +115,7 @@ fn write_cache(device: &str) -> String {
     fs::read_to_string(path).map_or("unknown".to_owned(), |text| text.trim().to_owned())
 }
 
-/// The cores that have taken most of each disk queue's interrupts.
+/// Returns the cores that have handled the most interrupts of each disk queue.
 pub(crate) fn disk_interrupt_cores() -> Vec<usize> {
     let text = fs::read_to_string("/proc/interrupts").unwrap_or_default();
     let queues = text
@@ -135,11 +135,11 @@ pub(crate) fn disk_interrupt_cores() -> Vec<usize> {
     cores
 }
 
-/// A tick of the processor times in /proc, for all architectures that this runs on (USER_HZ).
+/// The unit of CPU times in /proc (`USER_HZ`), which is the same on all supported architectures.
 const TICK_NS: u64 = SECOND_NS / 100;
 
-/// Processor time of a process so far, in nanoseconds, of all its threads: exact while all of them live, to a
-/// tick of 10 ms when some have ended.
+/// Returns the CPU time of all threads of a process, in nanoseconds. It is exact while no thread has exited, and
+/// otherwise has a resolution of 10 ms.
 pub(crate) fn cpu_ns(pid: u32) -> u64 {
     let text = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let with_the_ended = cpu_ticks(&text).unwrap_or(0) * TICK_NS;
@@ -155,33 +155,33 @@ fn living_ns(pid: u32) -> Option<u64> {
     Some(sum)
 }
 
-/// User and system time of a line of /proc/PID/stat.
+/// Returns the sum of user and system time in a /proc/PID/stat line, in ticks.
 fn cpu_ticks(line: &str) -> Option<u64> {
-    // The name in parentheses may have spaces and parentheses itself. Behind it the state is the
-    // third field; user and system time are the 14th and 15th.
+    // The process name in parentheses may itself contain spaces and parentheses. The state that follows it is field 3;
+    // user and system time are fields 14 and 15.
     let (_, behind) = line.rsplit_once(')')?;
     let mut fields = behind.split_whitespace().skip(11);
     let mut next = || fields.next()?.parse::<u64>().ok();
     Some(next()? + next()?)
 }
 
-/// Bytes that a process has had read from disks so far, in all its threads; 0 if that is not known.
+/// Returns the bytes that all threads of a process have read from disk, or 0 if unknown.
 pub(crate) fn disk_read_bytes(pid: u32) -> u64 {
     let path = format!("/proc/{pid}/io");
     field(&path, "read_bytes").parse().unwrap_or(0)
 }
 
-/// Resident memory of a process now, in KiB.
+/// Returns the resident memory of a process, in KiB.
 pub(crate) fn resident_kib(pid: u32) -> u64 {
     status_kib(pid, "VmRSS")
 }
 
-/// What of it is pinned: registered with rings.
+/// Returns the pinned memory of a process (buffers registered with io_uring), in KiB.
 pub(crate) fn pinned_kib(pid: u32) -> u64 {
     status_kib(pid, "VmPin")
 }
 
-/// A line of /proc/PID/status: `VmRSS`, `RssAnon`, `VmLck`, `VmPin`.
+/// Returns a field of /proc/PID/status, such as `VmRSS`, `RssAnon`, `VmLck` or `VmPin`, in KiB.
 pub(crate) fn status_kib(pid: u32, name: &str) -> u64 {
     let path = format!("/proc/{pid}/status");
     let kib = field(&path, name);
@@ -229,7 +229,7 @@ mod tests {
         let work = || {
             let began = crate::clock::now_ns();
             let mut ran = 0_u64;
-            // Of its own time, however busy the machine is.
+            // Use the thread's CPU time, so that the test also passes on a busy machine.
             while ran < SECOND_NS / 10 {
                 let used = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
                 ran = u64::try_from(used.tv_nsec).unwrap_or(0);

@@ -1,11 +1,11 @@
-//! Measures brokers that speak the Kafka protocol: a load generator that can be believed, the references
-//! beside it, and a suite with its report. `docs/decisions/perf-suite.md` says what is believed and why.
+//! Benchmarks for Kafka-compatible brokers: a load generator that avoids coordinated omission, hardware baselines, and
+//! suites with reports. `docs/decisions/perf-suite.md` describes the methodology.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
     clippy::print_stdout,
     clippy::print_stderr,
-    reason = "a measurement of the real world: it has clocks, threads, sockets and files"
+    reason = "benchmarks use real clocks, threads, sockets and files"
 )]
 
 mod answers;

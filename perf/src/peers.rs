@@ -1,5 +1,5 @@
-//! Brokers that a measurement starts by itself: the built Tailwater, a real Kafka, Redis. Each ends
-//! when dropped. What cannot be started is absent, with the reason, and never a number.
+//! Servers that a benchmark starts: Tailwater, Apache Kafka and Redis. Each is stopped on drop. If one cannot be
+//! started, its scenarios are reported as skipped, with the reason.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
@@ -14,33 +14,33 @@ use rustix::process::{Pid, Signal, kill_process};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
-/// A process and where it listens.
+/// A server process and its address.
 pub(crate) struct Peer {
     child: Child,
     pub(crate) addr: SocketAddr,
-    /// The process that serves: the child itself, or one that it has started.
+    /// The id of the serving process: the child itself, or a process that the child started.
     pub(crate) pid: u32,
-    /// When it was started.
+    /// The time at which the process was started.
     pub(crate) began: Instant,
     stops_with: Stop,
 }
 
-/// How it is ended.
+/// The way to stop a server.
 #[derive(PartialEq, Eq)]
 enum Stop {
     Kill,
-    /// Its standard input ends.
+    /// Close its standard input.
     Hangup,
 }
 
-/// How long a peer may take to start.
+/// Startup timeout.
 const START_MAX: Duration = Duration::from_secs(120);
 
-/// The processes that run for us, by number. At most a handful.
+/// Ids of the running child processes. There are only a few at a time.
 static RUNNING: Mutex<BTreeSet<u32>> = Mutex::new(BTreeSet::new());
 
-/// From now on SIGINT and SIGTERM end the peers, too: one that stands still could not end by itself. So does a
-/// panic, where that drops nothing.
+/// Installs handlers that kill all child processes on SIGINT and SIGTERM, because a paused child cannot exit by itself.
+/// Also kills them on a panic if panics abort and so run no destructors.
 pub(crate) fn end_with_us() -> anyhow::Result<()> {
     let mut signals = Signals::new([SIGINT, SIGTERM])?;
     std::thread::spawn(move || {
@@ -62,18 +62,18 @@ pub(crate) fn end_with_us() -> anyhow::Result<()> {
 fn end_all() {
     let running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
     for pid in running.iter() {
-        // It may have ended meanwhile.
+        // The process may already have exited.
         let _ = signalled(*pid, Signal::KILL);
     }
 }
 
 fn signalled(pid: u32, signal: Signal) -> anyhow::Result<Pid> {
-    let pid = Pid::from_raw(i32::try_from(pid)?).context("a process id")?;
+    let pid = Pid::from_raw(i32::try_from(pid)?).context("invalid process id")?;
     kill_process(pid, signal)?;
     Ok(pid)
 }
 
-/// Whether a process runs that SIGINT is to end with us.
+/// Adds a process to, or removes it from, the set that the cleanup handlers kill.
 pub(crate) fn is_running(pid: u32, runs: bool) {
     let mut running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
     let _was = if runs {
@@ -83,21 +83,21 @@ pub(crate) fn is_running(pid: u32, runs: bool) {
     };
 }
 
-/// How Tailwater is started.
+/// Options for starting Tailwater.
 #[derive(Clone, Debug)]
 pub(crate) struct TailwaterPlan {
     pub(crate) binary: PathBuf,
     pub(crate) data_dir: PathBuf,
-    /// Shards go round on them when there are more.
+    /// Shards are assigned to these CPUs round-robin.
     pub(crate) cpus: Vec<usize>,
     pub(crate) shards: usize,
     pub(crate) poll: String,
-    /// Further flags, as they are.
+    /// Extra flags, passed through unchanged.
     pub(crate) flags: Vec<String>,
 }
 
 impl Peer {
-    /// The built broker; waits for the line that names its address.
+    /// Starts Tailwater and waits for the output line that contains its address.
     pub(crate) fn tailwater(plan: &TailwaterPlan) -> anyhow::Result<Self> {
         let cpus: Vec<String> = plan.cpus.iter().map(usize::to_string).collect();
         let mut command = Command::new(&plan.binary);
@@ -120,20 +120,20 @@ impl Peer {
         let mut child = command
             .spawn()
             .with_context(|| format!("starting {}", plan.binary.display()))?;
-        let mut lines = BufReader::new(child.stdout.take().context("its output is piped")?).lines();
+        let mut lines = BufReader::new(child.stdout.take().context("stdout is piped")?).lines();
         let first = lines.next().transpose()?.unwrap_or_default();
         let addr = first
             .split_whitespace()
             .skip_while(|word| *word != "on")
             .nth(1)
             .and_then(|word| word.parse().ok());
-        // The rest is read away: a pipe that nobody reads would hold the broker up.
+        // Drain the remaining output, because a full pipe would block the broker.
         std::thread::spawn(move || lines.map_while(Result::ok).for_each(drop));
         let Some(addr) = addr else {
             child.kill()?;
             child.wait()?;
             anyhow::bail!(
-                "{} did not say where it listens: {first:?} {}",
+                "{} did not print its listen address: {first:?} {}",
                 plan.binary.display(),
                 std::fs::read_to_string(&log).unwrap_or_default()
             );
@@ -149,7 +149,7 @@ impl Peer {
         })
     }
 
-    /// A Kafka of one KRaft node on core `cpu`, by `perf/peers/kafka`, with lines `KEY=VALUE`.
+    /// Starts a single-node Kafka (KRaft) on core `cpu` through `perf/peers/kafka`. Each of `configs` is `KEY=VALUE`.
     pub(crate) fn kafka(dir: &Path, cpu: usize, configs: &[&str]) -> anyhow::Result<Self> {
         let script = concat!(env!("CARGO_MANIFEST_DIR"), "/peers/kafka");
         let mut command = Command::new("taskset");
@@ -164,13 +164,13 @@ impl Peer {
             .stderr(Stdio::null())
             .spawn()?;
         let mut line = String::new();
-        BufReader::new(child.stdout.take().context("its output is piped")?).read_line(&mut line)?;
+        BufReader::new(child.stdout.take().context("stdout is piped")?).read_line(&mut line)?;
         let mut words = line.split_whitespace();
         let addr = words.next().and_then(|word| word.parse().ok());
         let pid = words.next().and_then(|word| word.parse().ok());
         let Some((addr, pid)) = addr.zip(pid) else {
             child.wait()?;
-            anyhow::bail!("no Kafka; it needs Java, Maven and Python ({script} says why)");
+            anyhow::bail!("cannot start Kafka, which needs Java, Maven and Python; run {script} for details");
         };
         is_running(pid, true);
         Ok(Self {
@@ -182,10 +182,10 @@ impl Peer {
         })
     }
 
-    /// A Redis that syncs each write before it answers, on core `cpu`.
+    /// Starts Redis on core `cpu`, configured to fsync every write before responding.
     pub(crate) fn redis(dir: &Path, cpu: usize) -> anyhow::Result<Self> {
         std::fs::create_dir_all(dir)?;
-        // Redis cannot choose a port by itself.
+        // Redis cannot pick a free port by itself.
         let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
         let mut command = Command::new("taskset");
         command
@@ -226,22 +226,22 @@ impl Peer {
         while TcpStream::connect(addr).is_err() {
             ensure!(
                 peer.child.try_wait()?.is_none(),
-                "no redis-server on this machine"
+                "redis-server exited or is not installed"
             );
-            ensure!(began.elapsed() < START_MAX, "Redis does not answer");
+            ensure!(began.elapsed() < START_MAX, "timed out waiting for Redis to start");
             std::thread::sleep(Duration::from_millis(20));
         }
         Ok(peer)
     }
 
-    /// Ends it as a crash would.
+    /// Kills the server with SIGKILL, to simulate a crash.
     pub(crate) fn kill(mut self) -> anyhow::Result<()> {
         self.child.kill()?;
         self.child.wait()?;
         Ok(())
     }
 
-    /// It stands still until the guard is dropped.
+    /// Pauses the server with SIGSTOP until the returned guard is dropped.
     pub(crate) fn paused(&self) -> anyhow::Result<Paused> {
         Ok(Paused(signalled(self.pid, Signal::STOP)?))
     }
@@ -252,19 +252,19 @@ impl Drop for Peer {
         is_running(self.pid, false);
         drop(self.child.stdin.take());
         if self.stops_with == Stop::Kill {
-            // It may have ended by itself.
+            // The process may already have exited.
             let _ = self.child.kill();
         }
         let _ = self.child.wait();
     }
 }
 
-/// A process that stands still.
+/// A guard that resumes a paused process on drop.
 pub(crate) struct Paused(Pid);
 
 impl Drop for Paused {
     fn drop(&mut self) {
-        // It may have been killed meanwhile.
+        // The process may have been killed in the meantime.
         let _ = kill_process(self.0, Signal::CONT);
     }
 }

@@ -1,4 +1,4 @@
-//! Which of a thread's sockets have something, asked by spinning or by sleeping.
+//! Finds a thread's ready sockets, by busy-polling or by blocking in epoll.
 
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, OwnedFd};
@@ -9,23 +9,23 @@ use serde::{Deserialize, Serialize};
 
 use crate::clock::{self, SECOND_NS};
 
-/// How a thread waits.
+/// The way a thread waits for I/O.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Wait {
-    /// It looks again and again, on a core of its own: the figure is the other side's alone.
+    /// Busy-poll on a dedicated core, so that wakeup time is not part of the measurement.
     Spin,
-    /// In the kernel: what it costs to be woken is part of the figure.
+    /// Block in the kernel, so that wakeup time is part of the measurement.
     Park,
 }
 
-/// So few sockets are each read instead of asking epoll about them first.
+/// Up to this many sockets, a busy-polling thread reads each directly instead of calling epoll.
 const READ_ALL_MAX: usize = 2;
 const EVENTS: usize = 256;
-/// A thread that sleeps looks around this often whatever happens.
+/// Maximum time that a thread blocks in one call.
 const SLEEP_NS_MAX: u64 = SECOND_NS / 10;
 
-/// The sockets of one thread, by number.
+/// The sockets of one thread, identified by number.
 pub(crate) struct Poller {
     epoll: Option<OwnedFd>,
     wait: Wait,
@@ -38,7 +38,7 @@ fn epoll_failed(error: rustix::io::Errno) -> anyhow::Error {
 }
 
 impl Poller {
-    /// None yet; there will be `sockets`.
+    /// Creates an empty poller for an expected number of `sockets`.
     pub(crate) fn new(wait: Wait, sockets: usize) -> anyhow::Result<Self> {
         let by_reading = wait == Wait::Spin && sockets <= READ_ALL_MAX;
         let epoll = match by_reading {
@@ -53,7 +53,7 @@ impl Poller {
         })
     }
 
-    /// Watches a socket for answers.
+    /// Registers a socket for readability.
     pub(crate) fn add(&self, socket: impl AsFd, number: usize) -> anyhow::Result<()> {
         let Some(epoll) = &self.epoll else {
             return Ok(());
@@ -62,7 +62,7 @@ impl Poller {
         epoll::add(epoll, socket, data, epoll::EventFlags::IN).map_err(epoll_failed)
     }
 
-    /// Whether a socket is watched for room, too: what was to be sent did not fit.
+    /// Sets whether a socket is also polled for writability, which is needed after a write would have blocked.
     pub(crate) fn blocked(
         &self,
         socket: impl AsFd,
@@ -81,7 +81,7 @@ impl Poller {
         epoll::modify(epoll, socket, data, epoll::EventFlags::IN | room).map_err(epoll_failed)
     }
 
-    /// The sockets to look at now. Sleeps until there is one or it is `until_ns`, if it may sleep.
+    /// Returns the sockets that may be ready. With `Wait::Park`, blocks until one is ready or until `until_ns`.
     pub(crate) fn ready(&mut self, until_ns: u64) -> anyhow::Result<&[usize]> {
         self.ready.clear();
         let Some(epoll) = &self.epoll else {
@@ -101,7 +101,7 @@ impl Poller {
             Ok((found, _)) => {
                 for event in found {
                     let number = usize::try_from(event.data.u64());
-                    self.ready.push(number.context("a socket's number")?);
+                    self.ready.push(number.context("socket number out of range")?);
                 }
             }
             Err(rustix::io::Errno::INTR) => {}
@@ -110,7 +110,7 @@ impl Poller {
         Ok(&self.ready)
     }
 
-    /// One of those that [`Poller::ready`] found last.
+    /// Returns the socket at index `at` in the last result of [`Poller::ready`].
     pub(crate) fn nth(&self, at: usize) -> usize {
         self.ready[at]
     }

@@ -1,4 +1,4 @@
-//! One connection that produces.
+//! One producer connection.
 
 use std::collections::VecDeque;
 
@@ -11,15 +11,14 @@ use crate::load::Load;
 use crate::tally::Tally;
 use crate::{answers, frames};
 
-/// Its requests go out in the order in which they were due, and its answers come in that order.
+/// A producer connection. Requests are sent in schedule order, and responses arrive in the same order.
 ///
-/// Requests that are due wait here as the eight bytes of their times, so a socket that takes nothing
-/// holds nobody up: an open loop's schedule is kept whatever the broker does. At most there are as many
-/// as the schedule has.
+/// Requests that are due are queued as 8-byte timestamps, so a full socket never blocks the thread and an open loop
+/// keeps its schedule whatever the broker does. The queue is bounded by the number of scheduled requests.
 pub(crate) struct Producer {
     pub(crate) connection: Connection,
     frame: ProduceFrame,
-    /// How much of the frame has been written: all of it when no request is being sent.
+    /// Bytes of the frame written so far. Equals the frame length when no request is being sent.
     written: usize,
     due: VecDeque<u64>,
     unanswered: VecDeque<u64>,
@@ -33,7 +32,7 @@ pub(crate) struct Producer {
 }
 
 impl Producer {
-    /// Connection number `index` of `load`.
+    /// Opens producer connection number `index` of `load`.
     pub(crate) fn open(load: &Load, index: usize) -> anyhow::Result<Self> {
         let frame = ProduceFrame::new(&load.topic, load.acks, load.shape, index as u64)?;
         Ok(Self {
@@ -52,12 +51,12 @@ impl Producer {
         })
     }
 
-    /// A request is due.
+    /// Queues a request scheduled for `intended_ns`.
     pub(crate) fn push(&mut self, intended_ns: u64) {
         self.due.push_back(intended_ns);
     }
 
-    /// Sends what is due, as far as the socket takes it.
+    /// Sends queued requests until the socket would block.
     pub(crate) fn pump(&mut self, tally: &mut Tally) -> anyhow::Result<()> {
         self.blocked = false;
         loop {
@@ -90,7 +89,8 @@ impl Producer {
         }
     }
 
-    /// Takes the answers that have come; `answered` is told when.
+    /// Processes received responses. Calls `answered` with the arrival time of each; if it returns a time, queues
+    /// another request for that time.
     pub(crate) fn receive(
         &mut self,
         tally: &mut Tally,
@@ -104,12 +104,12 @@ impl Producer {
                 let number = answers::correlation(answer)?;
                 ensure!(
                     number == self.answered,
-                    "an answer to request {number} before that to {}",
+                    "response has correlation id {number}, expected {}",
                     self.answered
                 );
                 answers::produced(answer)?;
                 let records = (self.shape.records * self.shape.batches) as u64;
-                tally.answered(intended_ns.expect("its request was sent"), now_ns, records);
+                tally.answered(intended_ns.expect("every response has a matching request"), now_ns, records);
                 if let Some(due_ns) = answered(now_ns) {
                     self.due.push_back(due_ns);
                 }
@@ -118,14 +118,14 @@ impl Producer {
         Ok(())
     }
 
-    /// Whether everything due has been sent and answered.
+    /// Returns whether all queued requests have been sent and have received a response.
     pub(crate) fn is_idle(&self) -> bool {
         self.due.is_empty()
             && self.unanswered.is_empty()
             && self.written == self.frame.bytes().len()
     }
 
-    /// The requests that are not answered, sent or not, are as old as they are now, at least.
+    /// Records every request without a response, sent or not, with its current age as a lower bound on its latency.
     pub(crate) fn give_up(&self, tally: &mut Tally) {
         let now_ns = clock::now_ns();
         for intended_ns in self.due.iter().chain(&self.unanswered) {

@@ -1,4 +1,4 @@
-//! One connection that consumes, by parked fetches.
+//! One consumer connection that uses long-polling fetches.
 
 use anyhow::{Context, ensure};
 
@@ -9,18 +9,18 @@ use crate::frames::{self, FetchFrame};
 use crate::load::Load;
 use crate::tally::Tally;
 
-/// What a reader is for.
+/// The access pattern of a consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reads {
-    /// The end of the topic that is produced to; each record's stamp is read.
+    /// Follows the end of the topic being produced to and reads each record's timestamp.
     Tail,
-    /// From the begin to the end and again from the begin, as fast as it comes.
+    /// Reads from start to end repeatedly, as fast as possible.
     Again,
-    /// From the begin to the end, once; then it goes on at the end.
+    /// Reads from start to end once, then follows the end.
     Backlog,
 }
 
-/// A reader to come.
+/// The specification of a consumer.
 #[derive(Clone, Debug)]
 pub(crate) struct ReaderPlan {
     pub(crate) topic: String,
@@ -28,21 +28,21 @@ pub(crate) struct ReaderPlan {
     pub(crate) reads: Reads,
 }
 
-/// How long a fetch may park.
+/// The fetch request's `max_wait_ms`.
 const WAIT_MS: i32 = 500;
 const TAIL_BYTES_MAX: i32 = 4 << 20;
 const BULK_BYTES_MAX: i32 = 1 << 20;
 
-/// A reader with a fetch on its way at all times.
+/// A consumer that always has one fetch in flight.
 pub(crate) struct Reader {
     pub(crate) connection: Connection,
     frame: FetchFrame,
     written: usize,
     sent: i32,
     reads: Reads,
-    /// Records read so far, by a reader of the tail.
+    /// Records received so far. Counted only by tail consumers.
     pub(crate) records: u64,
-    /// Partitions whose end a reader of a backlog has seen.
+    /// For each partition, whether a backlog consumer has reached the high watermark.
     seen_end: Vec<bool>,
     pub(crate) blocked: bool,
 }
@@ -75,7 +75,7 @@ impl Reader {
         self.pump()
     }
 
-    /// Sends on what did not fit.
+    /// Continues writing a partially sent fetch.
     pub(crate) fn pump(&mut self) -> anyhow::Result<()> {
         self.blocked = false;
         while self.written < self.frame.bytes().len() {
@@ -90,7 +90,7 @@ impl Reader {
         Ok(())
     }
 
-    /// Takes an answer if one has come, and asks on.
+    /// Processes a response if one has arrived, and sends the next fetch.
     pub(crate) fn receive(&mut self, tally: &mut Tally) -> anyhow::Result<()> {
         while self.connection.fill()? {
             let now_ns = clock::now_ns();
@@ -100,7 +100,7 @@ impl Reader {
             let number = answers::correlation(answer)?;
             ensure!(
                 number == self.sent,
-                "an answer to fetch {number} instead of {}",
+                "fetch response has correlation id {number}, expected {}",
                 self.sent
             );
             let (frame, reads) = (&mut self.frame, self.reads);
@@ -108,7 +108,7 @@ impl Reader {
             answers::fetched(answer, |part| {
                 let end = seen_end
                     .get_mut(part.partition)
-                    .context("a partition that is not there")?;
+                    .context("unknown partition")?;
                 let next = match reads {
                     Reads::Tail => frames::read_stamps(part.records, |stamp| {
                         *records += 1;
@@ -138,7 +138,7 @@ impl Reader {
         Ok(())
     }
 
-    /// A reader of the tail.
+    /// Returns whether this is a tail consumer.
     pub(crate) fn is_tail(&self) -> bool {
         self.reads == Reads::Tail
     }

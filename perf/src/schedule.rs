@@ -1,27 +1,27 @@
-//! When requests are due, and which of them count.
+//! The send schedule of an open loop, and the measurement window.
 
 use crate::clock::SECOND_NS;
 
-/// An open loop's times: request `k` of all is due at `start + k / rate`, whatever became of those
-/// before it. A thread has every `step`-th of them from `first` on.
+/// The schedule of an open loop: request `k` is due at `start + k / rate`, regardless of earlier requests. Each thread
+/// sends every `step`-th request, starting at `first`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Schedule {
     pub(crate) start_ns: u64,
-    /// Requests a second of all threads together.
+    /// Requests per second over all threads.
     pub(crate) rate: u64,
     pub(crate) first: u64,
     pub(crate) step: u64,
 }
 
 impl Schedule {
-    /// When this thread's request number `index` is due. Computed from the start each time: nothing
-    /// adds up, and nothing is put off because an earlier request was late.
+    /// Returns when this thread's request number `index` is due. Each time is computed from the start, so rounding
+    /// errors do not accumulate and a late request does not delay later ones.
     pub(crate) fn due_ns(&self, index: u64) -> u64 {
         self.start_ns + (self.first + index * self.step) * SECOND_NS / self.rate
     }
 }
 
-/// What counts: requests that were meant to be sent from `begin_ns` on and before `end_ns`.
+/// The measurement window. A request counts if its scheduled time is in `begin_ns..end_ns`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Window {
     pub(crate) begin_ns: u64,
@@ -29,7 +29,7 @@ pub(crate) struct Window {
 }
 
 impl Window {
-    /// Of a load that begins at `start_ns`.
+    /// Returns the window of a load that starts at `start_ns`.
     pub(crate) fn of(start_ns: u64, warm_up_ns: u64, lasting_ns: u64) -> Self {
         let begin_ns = start_ns + warm_up_ns;
         Self {
@@ -50,8 +50,8 @@ mod tests {
 
     const MS: u64 = 1_000_000;
 
-    /// When a server that takes 0.1 ms, one request at a time, and stands still from 1 s to 1.05 s,
-    /// answers what arrives at `ns` while it is busy until `busy`.
+    /// Returns when a model server responds to a request that arrives at `ns`, given that it is busy until `busy`. The
+    /// server handles one request at a time in 0.1 ms and stalls from 1 s to 1.05 s.
     fn answered(ns: u64, busy: u64) -> u64 {
         let begin = ns.max(busy);
         let done = begin + MS / 10;
@@ -79,10 +79,10 @@ mod tests {
         }
         exact.sort_unstable();
         for (part, at) in [(0.99, 1979), (0.995, 1989), (0.999, 1997)] {
-            let (told, truth) = (open.ns(part) as f64, exact[at] as f64);
+            let (reported, truth) = (open.ns(part) as f64, exact[at] as f64);
             assert!(
-                (told / truth - 1.0).abs() < 0.002,
-                "{part}: {told} for {truth}"
+                (reported / truth - 1.0).abs() < 0.002,
+                "{part}: got {reported}, expected {truth}"
             );
         }
         assert!(open.us(0.99) > 29_000.0 && open.us(0.9) < 1000.0);
@@ -95,7 +95,7 @@ mod tests {
         }
         assert!(
             closed.us(0.9999) < 1000.0,
-            "one request of many thousand saw it"
+            "in a closed loop only one request sees the stall"
         );
         assert!(closed.max_us() > 49_000.0);
     }
@@ -117,7 +117,7 @@ mod tests {
         assert_eq!(
             alone[3] - alone[0],
             SECOND_NS,
-            "thirds of a second do not add up to an error"
+            "rounding errors must not accumulate"
         );
     }
 }

@@ -1,8 +1,8 @@
-//! The host's stops: times in which no core of this machine ran. A host that rations its guests makes them at a
-//! steady beat, and they would pass for the broker's tail.
+//! Detects host pauses: periods in which no core of this virtual machine ran. A hypervisor that throttles its guests
+//! causes them at regular intervals, and they would otherwise be mistaken for the broker's tail latency.
 //!
-//! A thread on each core sleeps in short ticks and notes when it wakes late. One late core is busy; all at once
-//! have been stopped. With one core the two cannot be told apart, and nothing is watched.
+//! A thread on each core sleeps in short ticks and records late wakeups. One late core is merely busy; if all are late
+//! together, the machine was paused. With a single core the two cases look the same, so detection is disabled.
 
 use std::fmt;
 use std::ops::Range;
@@ -13,19 +13,20 @@ use crate::machine;
 use crate::schedule::Window;
 use crate::times::Times;
 
-/// How long a watcher sleeps. A stop has begun up to so long before it is seen.
+/// Sleep time of a watcher thread. A pause may start up to this long before it is observed.
 const TICK_NS: u64 = 4_000_000;
-/// A watcher that is less late may have waited for its turn on a busy core.
+/// Minimum delay that counts as a late wakeup. Shorter delays may be scheduling on a busy core.
 const LATE_NS: u64 = 4_000_000;
-/// The host lets all cores go on together: watchers that wake further apart were held up by something else.
+/// Maximum difference between the cores' wakeup times. The host resumes all cores together, so wakeups further apart
+/// have another cause.
 const APART_NS: u64 = LATE_NS;
 
-/// From when to when all cores stood still, in order.
+/// The time ranges in which all cores were paused, in order.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Stops(Vec<Range<u64>>);
 
 impl Stops {
-    /// Watches all cores that this process may use until the window ends. `None` if that is one core.
+    /// Watches all available cores until the window ends. Returns `None` if there is only one core.
     pub(crate) fn watch(window: Window) -> anyhow::Result<Option<Self>> {
         let cpus = machine::usable_cpus()?;
         if cpus.len() < 2 {
@@ -54,12 +55,13 @@ impl Stops {
         Self(of_cores.into_iter().reduce(both).unwrap_or_default())
     }
 
-    /// How long they were seen to last together, in milliseconds.
+    /// Returns the total observed pause time in milliseconds.
     pub(crate) fn total_ms(&self) -> f64 {
         self.0.iter().map(|stop| stop.end - stop.start).sum::<u64>() as f64 / 1e6
     }
 
-    /// From the end of one stop to the end of the next, if most are that far apart to a twentieth.
+    /// Returns the median interval between the ends of consecutive pauses, if most intervals (and at least three) are
+    /// within 5% of it.
     pub(crate) fn beat_ms(&self) -> Option<f64> {
         let mut apart: Vec<u64> = self
             .0
@@ -75,7 +77,8 @@ impl Stops {
         (near >= 3 && 2 * near > apart.len()).then_some(median as f64 / 1e6)
     }
 
-    /// The times of those requests that met no stop. Working off what a stop has piled up is among them.
+    /// Returns the latencies of the requests that overlap no pause. These include requests that queued behind a pause's
+    /// backlog.
     pub(crate) fn between(&self, requests: &[Range<u64>]) -> Times {
         let mut times = Times::default();
         for request in requests
@@ -92,18 +95,18 @@ impl fmt::Display for Stops {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "the host stopped all cores {} times, for {:.0} ms or more",
+            "the host paused all cores {} times, for {:.0} ms or more",
             self.0.len(),
             self.total_ms()
         )?;
         match self.beat_ms() {
-            Some(ms) => write!(f, ", at a beat of {ms:.0} ms"),
+            Some(ms) => write!(f, ", with a period of {ms:.0} ms"),
             None => Ok(()),
         }
     }
 }
 
-/// The first of the ordered spans that overlaps `own`.
+/// Returns the first of the sorted `spans` that overlaps `own`.
 fn overlap<'a>(spans: &'a [Range<u64>], own: &Range<u64>) -> Option<&'a Range<u64>> {
     let first = spans.partition_point(|span| span.end <= own.start);
     spans.get(first).filter(|span| span.start < own.end)
@@ -138,8 +141,8 @@ mod tests {
         let one = spans(&[(85, 100), (130, 160), (188, 200), (285, 300), (385, 400)]);
         let other = spans(&[(87, 100), (140, 150), (186, 200), (285, 300), (385, 400)]);
         let stops = Stops::common(vec![one, other]);
-        let told = "the host stopped all cores 4 times, for 55 ms or more, at a beat of 100 ms";
-        assert_eq!(stops.to_string(), told);
+        let expected = "the host paused all cores 4 times, for 55 ms or more, with a period of 100 ms";
+        assert_eq!(stops.to_string(), expected);
         let between = stops.between(&spans(&[(10, 11), (50, 101), (130, 160), (199, 201)]));
         assert_eq!((between.len(), between.ns(1.0) / 1_000_000), (2, 30));
     }

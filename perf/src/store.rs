@@ -1,4 +1,4 @@
-//! Results as files: one for each row and round, so that a run that was broken off goes on where it was.
+//! Stores results as one file per scenario and round, so that an interrupted run can resume.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,14 +10,14 @@ use serde::{Deserialize, Serialize};
 use crate::machine::Machine;
 use crate::times::Times;
 
-/// What a run is, beside its rows. Rows of different runs are not mixed.
+/// The parameters that identify a run. Results of different runs are never mixed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Configuration {
     pub(crate) suite: String,
     pub(crate) against: String,
-    /// Which build of the broker, as far as it is known: [`build_of`].
+    /// Fingerprint of the broker binary, if known. See [`build_of`].
     pub(crate) build: String,
-    /// Which build of this program: another one may measure something else under the same name.
+    /// Fingerprint of this program. Another build may define a scenario of the same name differently.
     #[serde(default)]
     pub(crate) generator: String,
     pub(crate) kind: String,
@@ -27,7 +27,7 @@ pub(crate) struct Configuration {
     pub(crate) slice_ms: u64,
 }
 
-/// The length of a binary and when it was written: another build differs in one of them.
+/// Returns a fingerprint of a binary, made of its size and modification time.
 pub(crate) fn build_of(binary: &Path) -> String {
     let written = fs::metadata(binary).and_then(|it| Ok((it.len(), it.modified()?)));
     let written = written.map(|(len, at)| {
@@ -37,12 +37,12 @@ pub(crate) fn build_of(binary: &Path) -> String {
     written.unwrap_or_else(|_| "unknown".to_owned())
 }
 
-/// The same of this program.
+/// Returns the fingerprint of this program.
 pub(crate) fn own_build() -> String {
     std::env::current_exe().map_or("unknown".to_owned(), |path| build_of(&path))
 }
 
-/// One row of one round.
+/// The result of one scenario in one round.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Record {
     pub(crate) id: String,
@@ -50,25 +50,25 @@ pub(crate) struct Record {
     pub(crate) title: String,
     pub(crate) survives: String,
     pub(crate) round: usize,
-    /// What exactly was done.
+    /// The scenario's full parameters, in `Debug` format.
     pub(crate) work: String,
-    /// Why there are no figures.
+    /// The reason why the scenario was skipped or failed.
     pub(crate) absent: Option<String>,
-    /// Single figures, by name with their unit.
+    /// Scalar metrics, keyed by a name that includes the unit.
     pub(crate) facts: BTreeMap<String, f64>,
-    /// Raw histograms of nanoseconds by name: HdrHistogram V2, compressed, base64.
+    /// Nanosecond histograms by name, in compressed HdrHistogram V2 format, base64-encoded.
     pub(crate) histograms: BTreeMap<String, String>,
     pub(crate) load_before: String,
 }
 
-/// A directory with results.
+/// A results directory.
 pub(crate) struct Store {
     dir: PathBuf,
 }
 
 impl Store {
-    /// Opens or makes one. One of another run is refused. Returns the machine as it was when the run
-    /// began: what the rows are of.
+    /// Opens or creates a results directory, and fails if it belongs to a different run. Also returns the machine
+    /// description from the start of the run.
     pub(crate) fn open(
         dir: &Path,
         configuration: &Configuration,
@@ -82,7 +82,7 @@ impl Store {
                     serde_json::from_str(&text).context("run.json")?;
                 ensure!(
                     found == *configuration,
-                    "{} has the rows of another run ({found:?}): choose another --out or remove it",
+                    "{} holds the results of a different run ({found:?}): choose another --out or remove it",
                     dir.display()
                 );
                 began_on
@@ -97,7 +97,7 @@ impl Store {
         Ok((Self { dir }, began_on))
     }
 
-    /// One that is there.
+    /// Opens an existing results directory.
     pub(crate) fn read(dir: &Path) -> anyhow::Result<(Self, Configuration, Machine)> {
         let text = fs::read_to_string(dir.join("run.json"))
             .with_context(|| format!("{} has no run.json", dir.display()))?;
@@ -119,12 +119,12 @@ impl Store {
         self.dir.join("rows").join(format!("{id}.{round}.json"))
     }
 
-    /// Whether a row of a round is done.
+    /// Returns whether scenario `id` has a result for `round`.
     pub(crate) fn has(&self, id: &str, round: usize) -> bool {
         self.path(id, round).exists()
     }
 
-    /// Keeps one. It is there as a whole or not at all.
+    /// Saves a result atomically.
     pub(crate) fn put(&self, record: &Record) -> anyhow::Result<()> {
         let path = self.path(&record.id, record.round);
         let draft = path.with_extension("draft");
@@ -132,7 +132,7 @@ impl Store {
         Ok(fs::rename(draft, path)?)
     }
 
-    /// All of them, rounds in order.
+    /// Returns all results, sorted by id and round.
     pub(crate) fn records(&self) -> anyhow::Result<Vec<Record>> {
         let mut records = Vec::new();
         for entry in fs::read_dir(self.dir.join("rows"))? {
@@ -152,15 +152,15 @@ impl Store {
     }
 }
 
-/// Where brokers have their data during a run. What a run that was broken off has left goes first; a
-/// directory that is not one of these, and one that another run uses now, is refused.
+/// The directory for broker data during a run. Creating it removes the leftovers of an interrupted run, and fails if
+/// the directory lacks the marker file or another run is using it.
 pub(crate) struct Scratch {
     path: PathBuf,
-    /// Held while it is in use.
+    /// Lock held for the duration of the run.
     _lock: fs::File,
 }
 
-/// In each such directory.
+/// Marker file that identifies a scratch directory.
 const MARK: &str = "made-by-tailwater-perf";
 
 impl Scratch {
@@ -169,10 +169,10 @@ impl Scratch {
         let lock = fs::File::create(out.join("tailwater-perf.lock"))?;
         let operation = rustix::fs::FlockOperation::NonBlockingLockExclusive;
         rustix::fs::flock(&lock, operation)
-            .with_context(|| format!("another run uses {} now", out.display()))?;
+            .with_context(|| format!("another run is using {}", out.display()))?;
         if path.exists() {
             let is_ours = path.join(MARK).exists();
-            ensure!(is_ours, "{} is not of a run: remove it", path.display());
+            ensure!(is_ours, "{} was not created by tailwater-perf: remove it", path.display());
             fs::remove_dir_all(&path)?;
         }
         fs::create_dir_all(&path)?;
@@ -187,12 +187,12 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        // What stays is removed by the next run.
+        // The next run removes any leftovers.
         let _ = fs::remove_dir_all(&self.path);
     }
 }
 
-/// A row over all its rounds.
+/// The results of one scenario, merged over all rounds.
 #[derive(Clone, Debug)]
 pub(crate) struct Merged {
     pub(crate) id: String,
@@ -202,11 +202,11 @@ pub(crate) struct Merged {
     pub(crate) rounds: usize,
     pub(crate) absent: Option<String>,
     pub(crate) histograms: BTreeMap<String, Times>,
-    /// Each figure's values, one a round.
+    /// The values of each scalar metric, one per round.
     pub(crate) facts: BTreeMap<String, Vec<f64>>,
 }
 
-/// Merges the rounds of each row: histograms are added, never their percentiles.
+/// Merges the rounds of each scenario by adding histograms. Percentiles are never averaged.
 pub(crate) fn merge(records: &[Record]) -> anyhow::Result<Vec<Merged>> {
     let mut rows: Vec<Merged> = Vec::new();
     for record in records {
@@ -295,12 +295,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("tailwater-perf-scratch");
         fs::create_dir_all(path.join("broker")).unwrap();
-        assert!(Scratch::new(dir.path()).is_err(), "it has no mark");
+        assert!(Scratch::new(dir.path()).is_err(), "the marker file is missing");
         assert!(path.join("broker").exists());
         fs::write(path.join(MARK), "").unwrap();
         let scratch = Scratch::new(dir.path()).unwrap();
         assert!(!path.join("broker").exists());
-        assert!(Scratch::new(dir.path()).is_err(), "it is in use");
+        assert!(Scratch::new(dir.path()).is_err(), "the directory is locked");
         assert!(scratch.path().exists());
         drop(scratch);
         assert!(!path.exists());
@@ -316,8 +316,8 @@ mod tests {
             ..now.clone()
         };
         Store::open(dir.path(), &configuration(), &then).unwrap();
-        let (_, told) = Store::open(dir.path(), &configuration(), &now).unwrap();
-        assert_eq!(told.commit, "the one before");
+        let (_, stored) = Store::open(dir.path(), &configuration(), &now).unwrap();
+        assert_eq!(stored.commit, "the one before");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! What came of a load, counted while it runs.
+//! Records the results of a load while it runs.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -9,48 +9,48 @@ use crate::schedule::Window;
 use crate::stops::Stops;
 use crate::times::Times;
 
-/// What came of it. A request counts if it was meant to be sent in the measured time.
+/// The results of a load. A request counts if its scheduled send time is in the measurement window.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Outcome {
-    /// From when a request was meant to be sent to its answer.
+    /// Time from a request's scheduled send time to its response.
     pub(crate) latency: Times,
-    /// From when a request was meant to be sent to when it was begun to be: the client's own delay.
+    /// Time from a request's scheduled send time to the start of its write: the client's own delay.
     pub(crate) send_delay: Times,
-    /// From when a record was meant to be sent to when a reader of the tail had it.
+    /// Time from a record's scheduled send time until a tail consumer received it.
     pub(crate) consume: Times,
-    /// Records that were acknowledged within the measured time.
+    /// Records acknowledged within the measurement window.
     pub(crate) records: u64,
-    /// Records that the broker has had, whenever: acknowledged, or sent with acks=0.
+    /// Records acknowledged, or sent with acks=0, at any time including warm-up.
     pub(crate) handled: u64,
-    /// Requests that no answer came to; they count in `latency` with the age they reached.
+    /// Requests that received no response. They count in `latency` with the age that they reached.
     pub(crate) unanswered: u64,
-    /// Records that a reader of the tail never got, once for each reader; they count in `consume`
-    /// with the age they reached.
+    /// Records that a tail consumer never received, counted once per consumer. They count in `consume` with the age
+    /// that they reached.
     pub(crate) unread: u64,
-    /// Bytes of batches that readers of old data got within the measured time.
+    /// Bytes of batches that backfill and backlog consumers received within the measurement window.
     pub(crate) read_bytes: u64,
-    /// When a reader of a backlog had reached the end, from the begin of the load.
+    /// Time from the start of the load until a backlog consumer reached the end.
     pub(crate) caught_up_ns: Option<u64>,
     pub(crate) lasting_ns: u64,
-    /// Processor time of the broker's process meanwhile, warm-up included, where it is known.
+    /// CPU time of the broker during the load, including warm-up, if known.
     pub(crate) broker_cpu_ns: Option<u64>,
-    /// Of the records that readers are to get.
+    /// Counts of the records that tail consumers should receive.
     pub(crate) sent: Moments,
-    /// Of those that they got.
+    /// Counts of the records that tail consumers received.
     pub(crate) read: Moments,
-    /// When the host stopped all cores; watched in open loops.
+    /// Periods in which the host paused all cores. Detected only in open loops.
     pub(crate) stops: Option<Stops>,
-    /// Of an open loop: from when to when each of its first [`SPANS_MAX`] requests counts in `latency`.
+    /// Scheduled and completion times of the first [`SPANS_MAX`] requests in `latency`. Open loops only.
     pub(crate) spans: Vec<Range<u64>>,
 }
 
 impl Outcome {
-    /// Acknowledged records a second.
+    /// Returns acknowledged records per second.
     pub(crate) fn per_second(&self) -> f64 {
         self.records as f64 * SECOND_NS as f64 / self.lasting_ns.max(1) as f64
     }
 
-    /// `latency` without the requests that met a stop of the host, if there was one.
+    /// Returns `latency` without the requests that overlap a host pause. Empty if there was no pause.
     pub(crate) fn between_stops(&self) -> Times {
         let stops = self.stops.as_ref().filter(|stops| stops.total_ms() > 0.0);
         stops
@@ -58,7 +58,7 @@ impl Outcome {
             .unwrap_or_default()
     }
 
-    /// Adds another thread's.
+    /// Adds another thread's results.
     pub(crate) fn merge(&mut self, other: &Outcome) {
         self.latency.merge(&other.latency);
         self.send_delay.merge(&other.send_delay);
@@ -73,8 +73,8 @@ impl Outcome {
         self.spans.extend_from_slice(&other.spans);
     }
 
-    /// What `readers` of the tail have not got by `now_ns` is as old as it is then, at least. Of the
-    /// outcome of all threads together, which measured `window`.
+    /// Records every record that the `readers` tail consumers have not received by `now_ns`, with its age as a lower
+    /// bound on its latency. Call this on the merged results of all threads.
     pub(crate) fn give_up_reading(&mut self, readers: u64, window: Window, now_ns: u64) {
         let (sent, read) = (&self.sent.0, &self.read.0);
         for (at, sent) in sent.iter().enumerate() {
@@ -90,13 +90,13 @@ impl Outcome {
     }
 }
 
-/// A thread keeps the spans of so many requests: 64 MiB. Later ones count in `latency` alone.
+/// Maximum number of request spans per thread (64 MiB). Later requests count only in `latency`.
 const SPANS_MAX: usize = 4 << 20;
 
-/// So finely it is known when a record that did not come was meant to be sent.
+/// Resolution of the scheduled send time of records that were never received.
 const MOMENT_NS: u64 = SECOND_NS / 1000;
 
-/// How many records were meant to be sent in each moment of the measured time.
+/// Record counts by scheduled send time, in buckets of `MOMENT_NS` over the measurement window.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Moments(Vec<u64>);
 
@@ -125,16 +125,16 @@ impl Moments {
     }
 }
 
-/// What the threads of a load know of each other.
+/// Counters shared by the threads of a load.
 #[derive(Default)]
 pub(crate) struct Shared {
-    /// Records sent, counted or not.
+    /// Records sent, inside or outside the measurement window.
     pub(crate) sent_records: AtomicU64,
-    /// Threads that will send nothing more.
+    /// Number of threads that have finished sending.
     pub(crate) silent: AtomicUsize,
 }
 
-/// One thread's outcome in the making.
+/// The recorder of one thread's results.
 pub(crate) struct Tally {
     pub(crate) window: Window,
     start_ns: u64,
@@ -144,8 +144,8 @@ pub(crate) struct Tally {
 }
 
 impl Tally {
-    /// Of a load that begins at `start_ns`. Whether anybody reads the tail, and whether anything is
-    /// answered, decides what is kept.
+    /// Creates a recorder for a load that starts at `start_ns`. `reads_tail` and `expects_answers` determine which
+    /// counts it keeps.
     pub(crate) fn new(
         window: Window,
         start_ns: u64,
@@ -167,7 +167,7 @@ impl Tally {
         }
     }
 
-    /// Keeps the span of each request from here on.
+    /// Starts recording the span of each request.
     pub(crate) fn keep_spans(&mut self) {
         self.outcome.spans.reserve_exact(SPANS_MAX);
     }
@@ -180,12 +180,12 @@ impl Tally {
         }
     }
 
-    /// What it has come to.
+    /// Returns the recorded results.
     pub(crate) fn outcome(self) -> Outcome {
         self.outcome
     }
 
-    /// A request is about to be written.
+    /// Records that a request is about to be written.
     pub(crate) fn sent(&mut self, intended_ns: u64, now_ns: u64, records: u64) {
         self.shared
             .sent_records
@@ -201,7 +201,7 @@ impl Tally {
         }
     }
 
-    /// Its answer has come.
+    /// Records the response to a request.
     pub(crate) fn answered(&mut self, intended_ns: u64, now_ns: u64, records: u64) {
         self.outcome.handled += records;
         if self.window.has(intended_ns) {
@@ -212,7 +212,7 @@ impl Tally {
         }
     }
 
-    /// No answer will be waited for.
+    /// Records a request whose response is no longer awaited.
     pub(crate) fn unanswered(&mut self, intended_ns: u64, now_ns: u64) {
         if self.window.has(intended_ns) {
             self.outcome.unanswered += 1;
@@ -220,12 +220,12 @@ impl Tally {
         }
     }
 
-    /// It was due and will not even be sent: nobody can read it.
+    /// Records a request that was due but never sent. Its records count as unread.
     pub(crate) fn unsent(&mut self, intended_ns: u64, records: u64) {
         self.outcome.sent.add(self.window, intended_ns, records);
     }
 
-    /// A record came out at the other end.
+    /// Records that a tail consumer received a record.
     pub(crate) fn consumed(&mut self, intended_ns: u64, now_ns: u64) {
         self.outcome.read.add(self.window, intended_ns, 1);
         if self.window.has(intended_ns) {
@@ -235,14 +235,14 @@ impl Tally {
         }
     }
 
-    /// Old records came.
+    /// Records bytes received by a backfill or backlog consumer.
     pub(crate) fn read(&mut self, now_ns: u64, bytes: usize) {
         if self.window.has(now_ns) {
             self.outcome.read_bytes += bytes as u64;
         }
     }
 
-    /// A backlog has been read to its end.
+    /// Records that a backlog has been drained.
     pub(crate) fn caught_up(&mut self, now_ns: u64) {
         self.outcome
             .caught_up_ns
@@ -269,7 +269,7 @@ mod tests {
         let (mut one, mut other) = (tally(), tally());
         for ms in 1000..2000 {
             one.sent(ms * MS, ms * MS, 1);
-            // One reader has all of them, the other stands still after half.
+            // One consumer receives all records; the other stalls after half of them.
             other.consumed(ms * MS, ms * MS + 100_000);
             if ms < 1500 {
                 other.consumed(ms * MS, ms * MS + 100_000);
@@ -280,7 +280,7 @@ mod tests {
         let mut all = one.outcome();
         all.merge(&other.outcome());
         all.give_up_reading(2, WINDOW, 7000 * MS);
-        assert_eq!(all.unread, 500 + 2, "and what was never sent, twice");
+        assert_eq!(all.unread, 500 + 2, "the unsent record counts once per consumer");
         assert_eq!(all.consume.len(), 2 * 1001);
         assert_eq!(all.consume.count_from(4900 * MS), 502);
         assert!(all.consume.us(0.99) > 5_000_000.0);

@@ -1,6 +1,6 @@
-//! Many durations: an HdrHistogram of nanoseconds.
+//! Latency histograms: HdrHistogram with nanosecond values.
 //!
-//! Histograms are merged; percentiles are only ever read from a merged one, never averaged.
+//! Histograms are merged and percentiles are read from the merged result. Percentiles are never averaged.
 
 use anyhow::{Context, bail};
 use base64::Engine;
@@ -8,7 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use hdrhistogram::Histogram;
 use hdrhistogram::serialization::{Deserializer, Serializer, V2DeflateSerializer};
 
-/// What every row tells, as parts of one.
+/// The names and quantiles of the percentiles in every report row.
 pub(crate) const QUANTILES: [(&str, f64); 5] = [
     ("p50", 0.5),
     ("p90", 0.9),
@@ -17,12 +17,12 @@ pub(crate) const QUANTILES: [(&str, f64); 5] = [
     ("p99.99", 0.9999),
 ];
 
-/// The longest time that is told from a longer one: an hour.
+/// The highest trackable value: one hour.
 const HIGHEST_NS: u64 = 3_600_000_000_000;
-/// A value is known to one part in a thousand.
+/// Values are accurate to 0.1%.
 const SIGNIFICANT_DIGITS: u8 = 3;
 
-/// Durations of one kind.
+/// A histogram of durations.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Times(Histogram<u64>);
 
@@ -34,27 +34,27 @@ impl Default for Times {
 }
 
 impl Times {
-    /// One more. What is longer than an hour counts as an hour.
+    /// Records one value, capped at one hour.
     pub(crate) fn record(&mut self, ns: u64) {
         self.0.saturating_record(ns);
     }
 
-    /// So many more, all of them that long.
+    /// Records `count` occurrences of a value.
     pub(crate) fn record_many(&mut self, ns: u64, count: u64) {
         self.0.saturating_record_n(ns, count);
     }
 
-    /// All of the other's, too.
+    /// Adds all values of `other`.
     pub(crate) fn merge(&mut self, other: &Times) {
         self.0.add(&other.0).expect("all have the same bounds");
     }
 
-    /// How many there are.
+    /// Returns the number of recorded values.
     pub(crate) fn len(&self) -> u64 {
         self.0.len()
     }
 
-    /// The time that `part` of them do not exceed, in nanoseconds; 0 if there are none.
+    /// Returns the value at quantile `part` in nanoseconds, or 0 if the histogram is empty.
     pub(crate) fn ns(&self, part: f64) -> u64 {
         if self.len() == 0 {
             return 0;
@@ -62,37 +62,37 @@ impl Times {
         self.0.value_at_quantile(part)
     }
 
-    /// The same in microseconds.
+    /// Returns the value at quantile `part` in microseconds.
     pub(crate) fn us(&self, part: f64) -> f64 {
         self.ns(part) as f64 / 1e3
     }
 
-    /// The longest, in microseconds.
+    /// Returns the maximum in microseconds.
     pub(crate) fn max_us(&self) -> f64 {
         self.0.max() as f64 / 1e3
     }
 
-    /// How many took at least so long (to a part in a thousand).
+    /// Returns the number of values of at least `ns`, within the histogram's precision.
     #[cfg(test)]
     pub(crate) fn count_from(&self, ns: u64) -> u64 {
         self.0.count_between(ns, HIGHEST_NS)
     }
 
-    /// In HdrHistogram's format V2, compressed, in base64: what its own tools read.
+    /// Encodes the histogram in compressed HdrHistogram V2 format as base64, which HdrHistogram's tools can read.
     pub(crate) fn encode(&self) -> anyhow::Result<String> {
         let mut bytes = Vec::new();
         let serialized = V2DeflateSerializer::new().serialize(&self.0, &mut bytes);
-        serialized.map_err(|error| anyhow::anyhow!("a histogram: {error:?}"))?;
+        serialized.map_err(|error| anyhow::anyhow!("cannot encode histogram: {error:?}"))?;
         Ok(STANDARD.encode(bytes))
     }
 
-    /// What [`Times::encode`] made.
+    /// Decodes the output of [`Times::encode`].
     pub(crate) fn decode(text: &str) -> anyhow::Result<Self> {
-        let bytes = STANDARD.decode(text).context("not base64")?;
+        let bytes = STANDARD.decode(text).context("histogram is not valid base64")?;
         let mut found = Self::default();
         match Deserializer::new().deserialize::<u64, _>(&mut bytes.as_slice()) {
-            Ok(read) => found.0.add(&read).context("not one of ours")?,
-            Err(error) => bail!("not a histogram: {error:?}"),
+            Ok(read) => found.0.add(&read).context("histogram has values out of range")?,
+            Err(error) => bail!("cannot decode histogram: {error:?}"),
         }
         Ok(found)
     }
@@ -131,10 +131,10 @@ mod tests {
         union.sort_unstable();
         for (name, part) in QUANTILES {
             let at = ((union.len() as f64 * part).ceil() as usize).max(1) - 1;
-            let (exact, told) = (union[at] as f64, merged.ns(part) as f64);
+            let (exact, reported) = (union[at] as f64, merged.ns(part) as f64);
             assert!(
-                (told / exact - 1.0).abs() < 0.002,
-                "{name}: {told} for {exact}"
+                (reported / exact - 1.0).abs() < 0.002,
+                "{name}: got {reported}, expected {exact}"
             );
         }
     }

@@ -8,7 +8,7 @@ import org.apache.kafka.clients.consumer.*;
 import org.apache.kafka.clients.producer.*;
 import org.apache.kafka.common.serialization.*;
 
-/** The clients of perf/through/run. For each line of input it prints the records since the last, p50 and p99 in us. */
+/** The clients of perf/through/run. Per input line, prints the record count since the previous line, and p50 and p99 in us. */
 public class Through {
     static final int CLIENTS = 4, PARTITIONS = 16;
     static final BlockingQueue<Long> TOOK = new LinkedBlockingQueue<>();

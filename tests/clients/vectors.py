@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Writes the records every client produces: the same bytes for all of them.
+"""Writes the test vectors: the records that every client produces.
 
-A line of JSON a record: key, value and header values in base64 or null, the timestamp in ms.
-Keys and values that are null, empty, binary and large; headers repeated, empty and null.
+Each record is one line of JSON, with the key, value and header values in base64 or null, and the timestamp in ms.
+The vectors cover null, empty, binary and large keys and values, and repeated, empty and null headers.
 """
 import base64
 import hashlib
@@ -11,7 +11,7 @@ import sys
 import time
 
 RECORDS = 40
-# Recent, so that no retention takes them away while they are read.
+# Recent, so that retention does not delete the records during the test.
 BASE_MS = int(time.time()) * 1000 - 600_000
 STEP_MS = 1_000
 

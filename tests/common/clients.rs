@@ -1,5 +1,4 @@
-//! librdkafka as a test uses it: records with all their parts, receipts for what was
-//! acknowledged, reading by assignment, and the admin calls.
+//! librdkafka helpers for tests: records, delivery reports, consuming by assignment, and admin calls.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -22,7 +21,7 @@ use rdkafka::types::RDKafkaErrorCode;
 
 use super::DEADLINE;
 
-/// A record with everything a client can give it.
+/// A record with all the fields that a client can set.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Record {
     pub key: Option<Vec<u8>>,
@@ -34,7 +33,7 @@ pub struct Record {
 pub const EPOCH_MS: i64 = 1_700_000_000_000;
 
 impl Record {
-    /// One of a series, with nulls, empty parts and headers of the same name among them.
+    /// Returns the deterministic record for `number`. The series includes nulls, empty values and repeated header keys.
     pub fn numbered(number: usize) -> Self {
         let text = format!("record {number}, which is long enough to be worth packing: ");
         let headers = [
@@ -46,7 +45,7 @@ impl Record {
             key: (!number.is_multiple_of(3)).then(|| format!("key-{}", number % 7).into_bytes()),
             value: (number % 5 < 4).then(|| text.repeat(1 + number % 4).into_bytes()),
             headers: headers[..number % 4].to_vec(),
-            timestamp: EPOCH_MS + 1_000 * i64::try_from(number).expect("small"),
+            timestamp: EPOCH_MS + 1_000 * i64::try_from(number).expect("value fits"),
         }
     }
 
@@ -83,12 +82,12 @@ impl ProducerContext for Receipts {
             Ok(message) => Ok((message.partition(), message.offset())),
             Err((error, _)) => Err(error.rdkafka_error_code().expect("a code")),
         };
-        // A producer that is going away tells nobody.
+        // The receiver is gone if the producer is being dropped.
         let _ = self.0.send((*number, outcome));
     }
 }
 
-/// A producer that keeps what it was told about each record.
+/// A producer that collects a delivery report for each record.
 pub struct Producer {
     client: ThreadedProducer<Receipts>,
     receipts: Receiver<(usize, Outcome)>,
@@ -110,7 +109,7 @@ impl Producer {
         Self { client, receipts }
     }
 
-    /// Hands a record to the client's queue.
+    /// Enqueues a record. `number` identifies it in the delivery reports.
     pub fn send(&self, topic: &str, partition: i32, number: usize, record: &Record) {
         let headers = record
             .headers
@@ -134,16 +133,17 @@ impl Producer {
         self.client
             .send(out)
             .map_err(|(error, _)| error)
-            .expect("room in the queue");
+            .expect("the producer queue has space");
     }
 
-    /// What became of the next `count` records, in the order of their numbers.
+    /// Waits for the next `count` delivery reports and returns them by record number.
     pub fn outcomes(&self, count: usize) -> BTreeMap<usize, Outcome> {
-        let next = || self.receipts.recv_timeout(DEADLINE).expect("an outcome");
+        let next = || self.receipts.recv_timeout(DEADLINE).expect("a delivery report");
         (0..count).map(|_| next()).collect()
     }
 
-    /// Sends records over the partitions in turn, waits for all, and says where each is.
+    /// Produces `records` round-robin across the partitions, waits for all acknowledgements, and returns each record's
+    /// partition and offset.
     pub fn send_all(
         &self,
         topic: &str,
@@ -151,7 +151,7 @@ impl Producer {
         records: &[Record],
     ) -> BTreeMap<usize, Place> {
         for (number, record) in records.iter().enumerate() {
-            let partition = i32::try_from(number).expect("few") % partitions;
+            let partition = i32::try_from(number).expect("value fits") % partitions;
             self.send(topic, partition, number, record);
         }
         let outcomes = self.outcomes(records.len()).into_iter();
@@ -165,7 +165,7 @@ impl Producer {
     }
 }
 
-/// Produces one record at acks=all and says where it is.
+/// Produces one record with acks=all and returns its partition and offset.
 pub fn produce_one(bootstrap: &str, topic: &str, value: &str) -> Place {
     let record = Record {
         value: Some(value.as_bytes().to_vec()),
@@ -189,7 +189,7 @@ pub fn consumer(bootstrap: &str, settings: &[(&str, &str)]) -> BaseConsumer {
     config.create().expect("a consumer")
 }
 
-/// Everything of some partitions: each one's offsets and records, in order.
+/// Consumed records with their offsets, in order, by topic and partition.
 pub type Found = BTreeMap<(String, i32), Vec<(i64, Record)>>;
 
 /// Reads `count` records by assignment.
@@ -205,7 +205,7 @@ pub fn read(bootstrap: &str, from: &[(&str, i32, Offset)], count: usize) -> Foun
     for seen in 0..count {
         let message = consumer
             .poll(DEADLINE)
-            .unwrap_or_else(|| panic!("only {seen} of {count} records came"))
+            .unwrap_or_else(|| panic!("only {seen} of {count} records were received"))
             .expect("readable");
         let place = (message.topic().to_owned(), message.partition());
         found
@@ -216,7 +216,7 @@ pub fn read(bootstrap: &str, from: &[(&str, i32, Offset)], count: usize) -> Foun
     found
 }
 
-/// Reads one partition from an offset on: `count` records with their offsets.
+/// Reads `count` records and their offsets from one partition, starting at `from`.
 pub fn read_partition(
     bootstrap: &str,
     topic: &str,
@@ -230,7 +230,7 @@ pub fn read_partition(
         .unwrap_or_default()
 }
 
-/// Log start and high watermark of each partition.
+/// Returns a partition's log start offset and high watermark.
 pub fn watermarks(bootstrap: &str, topic: &str, partition: i32) -> (i64, i64) {
     let consumer = consumer(bootstrap, &[]);
     consumer
@@ -238,7 +238,7 @@ pub fn watermarks(bootstrap: &str, topic: &str, partition: i32) -> (i64, i64) {
         .expect("watermarks")
 }
 
-/// Every acknowledged record is there, at its offset, once, and nothing besides.
+/// Asserts that the topic contains exactly the acknowledged records, each once and at its acknowledged offset.
 pub fn assert_holds(
     bootstrap: &str,
     topic: &str,
@@ -268,7 +268,7 @@ pub fn assert_holds(
             );
             count += 1;
         }
-        let end = i64::try_from(records.len()).expect("few");
+        let end = i64::try_from(records.len()).expect("value fits");
         assert_eq!(
             watermarks(bootstrap, topic, *partition),
             (0, end),
@@ -278,7 +278,7 @@ pub fn assert_holds(
     assert_eq!(count, expected.len());
 }
 
-/// The admin calls, each waited for.
+/// A blocking admin client.
 pub struct Admin(AdminClient<DefaultClientContext>);
 
 impl Admin {
@@ -299,7 +299,7 @@ impl Admin {
         let new = configs
             .iter()
             .fold(new, |new, (key, value)| new.set(key, value));
-        let created = wait(self.0.create_topics([&new], &options())).expect("an answer");
+        let created = wait(self.0.create_topics([&new], &options())).expect("a response");
         let [result] = created.try_into().expect("one topic");
         result.map(drop).map_err(|(_, code)| code)
     }
@@ -310,12 +310,12 @@ impl Admin {
     }
 
     pub fn delete(&self, topic: &str) {
-        let deleted = wait(self.0.delete_topics(&[topic], &options())).expect("an answer");
+        let deleted = wait(self.0.delete_topics(&[topic], &options())).expect("a response");
         let [result] = deleted.try_into().expect("one topic");
         result.expect("deleted");
     }
 
-    /// Deletes what lies before `offset` and says where the partition begins then.
+    /// Deletes the records before `offset` and returns the new log start offset.
     pub fn delete_records(&self, topic: &str, partition: i32, offset: Offset) -> i64 {
         let mut before = TopicPartitionList::new();
         before
@@ -323,10 +323,10 @@ impl Admin {
             .expect("an offset");
         let after: Result<TopicPartitionList, KafkaError> =
             wait(self.0.delete_records(&before, &options()));
-        let after = after.expect("an answer");
+        let after = after.expect("a response");
         let partition = after
             .find_partition(topic, partition)
-            .expect("it is answered");
+            .expect("the partition is in the response");
         partition.error().expect("deleted");
         partition.offset().to_raw().expect("an offset")
     }
@@ -338,7 +338,7 @@ fn options() -> AdminOptions {
         .operation_timeout(Some(DEADLINE))
 }
 
-/// Waits for a future on this thread.
+/// Blocks the current thread until `future` completes.
 pub fn wait<F: Future>(future: F) -> F::Output {
     struct Unpark(Thread);
     impl Wake for Unpark {

@@ -1,14 +1,14 @@
-//! What a directory holds, for tests that say it was left alone, and ways to damage it.
+//! Helpers to assert that a directory is unchanged and to corrupt its files.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::hash::{DefaultHasher, Hasher};
 use std::path::{Path, PathBuf};
 
-/// Name, size and hash of the contents of everything below a directory; directories have none.
+/// The size and content hash of every file below a directory, by relative path. Directories map to `None`.
 pub type Contents = BTreeMap<PathBuf, Option<(usize, u64)>>;
 
-/// Reads all of it.
+/// Reads the contents of `dir` recursively.
 pub fn contents(dir: &Path) -> Contents {
     let mut found = Contents::new();
     gather(dir, dir, &mut found);
@@ -18,7 +18,7 @@ pub fn contents(dir: &Path) -> Contents {
 fn gather(root: &Path, dir: &Path, into: &mut Contents) {
     for entry in fs::read_dir(dir).into_iter().flatten() {
         let path = entry.expect("an entry").path();
-        let name = path.strip_prefix(root).expect("below it").to_owned();
+        let name = path.strip_prefix(root).expect("the path is inside the directory").to_owned();
         if path.is_dir() {
             into.insert(name, None);
             gather(root, &path, into);
@@ -31,23 +31,23 @@ fn gather(root: &Path, dir: &Path, into: &mut Contents) {
     }
 }
 
-/// Nothing was made, taken away or changed, not even a size.
+/// Asserts that nothing below `dir` was created, removed or modified.
 pub fn assert_unaltered(dir: &Path, before: &Contents) {
     let after = contents(dir);
     for (name, now) in &after {
         assert_eq!(
             Some(now),
             before.get(name),
-            "{} was altered or made",
+            "{} was modified or created",
             name.display()
         );
     }
     for name in before.keys() {
-        assert!(after.contains_key(name), "{} is gone", name.display());
+        assert!(after.contains_key(name), "{} was removed", name.display());
     }
 }
 
-/// All files below a directory, in order of their names.
+/// Returns all files below `dir`, sorted by path.
 pub fn files(dir: &Path) -> Vec<PathBuf> {
     contents(dir)
         .into_iter()
@@ -56,21 +56,21 @@ pub fn files(dir: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Turns one bit of the byte at `position`.
+/// Flips one bit of the byte at `position`.
 pub fn flip(file: &Path, position: usize) {
     let mut bytes = fs::read(file).expect("readable");
     bytes[position] ^= 0x10;
     fs::write(file, bytes).expect("writable");
 }
 
-/// Where the first block of a file of ours has what a test may falsify, and its checksum.
+/// Byte positions of fields in the header block of Tailwater's files.
 pub mod header {
     pub const VERSION: usize = 8;
     pub const INCOMPATIBLE: usize = 16;
     pub const CRC: usize = 4096 - 4;
 }
 
-/// Changes a byte of a file's first block and makes its checksum right again.
+/// Sets a byte in a file's header block and recomputes the block's checksum.
 pub fn falsify(file: &Path, position: usize, byte: u8) {
     let mut bytes = fs::read(file).expect("readable");
     bytes[position] = byte;
@@ -79,7 +79,7 @@ pub fn falsify(file: &Path, position: usize, byte: u8) {
     fs::write(file, bytes).expect("writable");
 }
 
-/// Copies a directory with all below it.
+/// Copies a directory recursively.
 pub fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).expect("a directory");
     for entry in fs::read_dir(from).expect("readable") {

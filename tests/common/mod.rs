@@ -1,4 +1,4 @@
-//! What the tests of the built binary share: the kit, and librdkafka on top of it.
+//! Shared helpers for tests of the built binary: `tailwater-kit` plus librdkafka clients.
 #![allow(
     dead_code,
     unreachable_pub,

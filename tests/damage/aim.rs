@@ -1,7 +1,7 @@
-//! Where the bytes that count are in the files that a killed broker left.
+//! Locates the live bytes in a killed broker's data directory: those whose corruption must be detected.
 //!
-//! Not: padding, files and commits of before the last checkpoint, a commit or a checkpoint that
-//! nothing says had been durable (it could as well be torn), segments that are still written.
+//! Excluded are padding, WAL files and batches from before the last checkpoint, active segments, and any WAL batch or
+//! checkpoint not proven durable, whose corruption is indistinguishable from a torn write.
 
 use std::fs;
 use std::ops::Range;
@@ -12,7 +12,7 @@ use crate::common::disk;
 const BLOCK: usize = 4096;
 const HEADER: usize = 96;
 
-/// Files and the bytes of them that count.
+/// Files and their live byte ranges.
 pub(crate) type Live = Vec<(PathBuf, Vec<Range<u64>>)>;
 
 fn u32_at(bytes: &[u8], at: usize) -> u32 {
@@ -27,7 +27,7 @@ fn range(begin: usize, end: usize) -> Range<u64> {
     begin as u64..end as u64
 }
 
-/// A commit that lies where its LSN says.
+/// A WAL batch whose position matches its LSN.
 struct Commit {
     file: PathBuf,
     at: usize,
@@ -68,7 +68,7 @@ fn commits(file: &Path) -> Vec<Commit> {
     found
 }
 
-/// The groups of a checkpoint file, each with where it begins and ends, and its counter.
+/// Returns a checkpoint file's counter, and the byte range and replay LSN of each checkpoint record in it.
 fn groups(file: &Path) -> (u64, Vec<(Range<u64>, u64)>) {
     let bytes = fs::read(file).expect("readable");
     let counter = u64_at(&bytes, 50);
@@ -83,7 +83,8 @@ fn groups(file: &Path) -> (u64, Vec<(Range<u64>, u64)>) {
     (counter, found)
 }
 
-/// All kinds of files; of segments those with these indexes. The broker had one shard, so the last generation is that of the last name.
+/// Returns the live ranges for each type of file. Includes only the segments that belong to `indexes`. The broker had
+/// one shard, so the last file name gives the latest generation.
 pub(crate) fn live(data: &Path, indexes: &[PathBuf]) -> Vec<(&'static str, Live)> {
     let in_dir = |dir: &str| -> Vec<PathBuf> {
         let all: Vec<PathBuf> = disk::files(data)
@@ -124,10 +125,10 @@ pub(crate) fn live(data: &Path, indexes: &[PathBuf]) -> Vec<(&'static str, Live)
         }
     }
     let whole = |file: PathBuf| {
-        let length = fs::read(&file).expect("it is there").len();
+        let length = fs::read(&file).expect("the file exists").len();
         (file, Vec::from([range(0, length)]))
     };
-    // Half of the flips in headers.
+    // Weight the ranges so that half of the flips hit batch headers.
     let logs = indexes.iter().map(|index| {
         let file = index.with_extension("log");
         let headers = batch_headers(&file);
@@ -151,7 +152,7 @@ pub(crate) fn live(data: &Path, indexes: &[PathBuf]) -> Vec<(&'static str, Live)
     ]
 }
 
-/// A snapshot's header block and its pieces, each with the header before it.
+/// Returns the ranges of a snapshot's header block and of each chunk, including the chunk's header.
 pub(crate) fn snapshot(file: &Path) -> (PathBuf, Vec<Range<u64>>) {
     let bytes = fs::read(file).expect("readable");
     let mut found = vec![range(0, BLOCK)];
@@ -176,7 +177,7 @@ fn batch_headers(file: &Path) -> Vec<Range<u64>> {
     found
 }
 
-/// An index's header block and its entries.
+/// Returns the ranges of an index's header block and entries.
 fn index_bytes(file: &Path) -> (PathBuf, Vec<Range<u64>>) {
     let bytes = fs::read(file).expect("readable");
     let entries = u32_at(&bytes, 80) as usize;

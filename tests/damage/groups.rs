@@ -1,5 +1,4 @@
-//! A coordinator that begins with a snapshot of its groups: flipped bits in it cost a longer load, and
-//! no offset is another than was committed.
+//! Bit flips in a group coordinator snapshot. They may slow down loading but must never change a committed offset.
 
 use std::fs;
 use std::net::TcpStream;
@@ -14,9 +13,9 @@ use crate::{Flip, Tally, flip};
 const TOPIC: &str = "t";
 const PARTITIONS: i32 = 4;
 const GROUPS: usize = 40;
-/// So many make a snapshot due, and some come after it.
+/// Enough offset commits to trigger a snapshot, with some more after it.
 const COMMITS: usize = 90;
-/// The most that a broker takes is 4,096.
+/// Just below the broker's limit of 4,096 bytes.
 const METADATA_BYTES: usize = 4_000;
 
 const OFFSET_COMMIT: i16 = 8;
@@ -33,7 +32,7 @@ fn group(number: usize) -> String {
     format!("group-{number}")
 }
 
-/// What was committed last of each group's partitions.
+/// Returns the last committed offset of each of a group's partitions.
 fn committed(number: usize) -> Vec<i64> {
     let last = (0..COMMITS).rev().find(|commit| commit % GROUPS == number);
     let last = last.expect("each group has one") as i64;
@@ -42,7 +41,7 @@ fn committed(number: usize) -> Vec<i64> {
         .collect()
 }
 
-/// A directory with a snapshot of groups and commits behind it, of a broker that was killed: the
+/// Fills a data directory with a group snapshot followed by more offset commits, then kills the broker. Returns the
 /// snapshot's path.
 pub(crate) fn fill(data: &Path) -> PathBuf {
     let broker = options(data).start();
@@ -51,14 +50,14 @@ pub(crate) fn fill(data: &Path) -> PathBuf {
     let key = Frame::bare().text("group").end();
     eventually("a coordinator", || {
         let find = raw::request(FIND_COORDINATOR, 0, 1, &key);
-        let answer = raw::call(&mut stream, &find).expect("answered");
+        let answer = raw::call(&mut stream, &find).expect("a response");
         (raw::i16_at(&answer, 4) == 0).then_some(())
     });
     for number in 0..COMMITS {
         let request = commit(number);
-        // A coordinator that is still loading says so.
+        // Retry while the coordinator is still loading.
         eventually("a commit", || {
-            let answer = raw::call(&mut stream, &request).expect("answered");
+            let answer = raw::call(&mut stream, &request).expect("a response");
             let errors = (0..4).map(|it| raw::i16_at(&answer, 4 + 4 + 2 + 1 + 4 + 6 * it + 4));
             errors.clone().all(|error| error == 0).then_some(())
         });
@@ -71,7 +70,7 @@ pub(crate) fn fill(data: &Path) -> PathBuf {
     snapshot
 }
 
-/// OffsetCommit of version 2: all partitions of one group.
+/// Builds an OffsetCommit v2 request for all partitions of one group.
 fn commit(number: usize) -> Vec<u8> {
     let body = Frame::bare().text(&group(number % GROUPS)).i32(-1);
     let body = body.text("").i64(-1).count(1).text(TOPIC).i32(PARTITIONS);
@@ -83,12 +82,12 @@ fn commit(number: usize) -> Vec<u8> {
     raw::request(OFFSET_COMMIT, 2, 1, &body.end())
 }
 
-/// OffsetFetch of version 1: the offsets of a group's partitions; none while it is loaded.
+/// Fetches a group's offsets with OffsetFetch v1. Returns `None` while the coordinator is loading.
 fn fetch(stream: &mut TcpStream, number: usize) -> Option<Vec<i64>> {
     let body = Frame::bare().text(&group(number)).count(1).text(TOPIC);
     let body = (0..PARTITIONS).fold(body.i32(PARTITIONS), Frame::i32).end();
     let request = raw::request(OFFSET_FETCH, 1, 1, &body);
-    let answer = raw::call(stream, &request).expect("answered");
+    let answer = raw::call(stream, &request).expect("a response");
     let mut at = 4 + 4 + 2 + TOPIC.len() + 4;
     let mut offsets = Vec::new();
     for _ in 0..PARTITIONS {
@@ -104,14 +103,14 @@ fn fetch(stream: &mut TcpStream, number: usize) -> Option<Vec<i64>> {
     Some(offsets)
 }
 
-/// All offsets of all groups.
+/// Returns the committed offsets of all groups.
 fn served(broker: &Broker) -> Vec<Vec<i64>> {
     let mut stream = broker.connect();
     let of_group = |number| eventually("offsets", || fetch(&mut stream, number));
     (0..GROUPS).map(of_group).collect()
 }
 
-/// Starts on a directory: what its groups have committed, and what it said.
+/// Starts a broker on `data`. Returns the committed offsets of all groups and the broker's log.
 fn start(data: &Path) -> (Vec<Vec<i64>>, String) {
     let log = data.with_extension("said");
     let broker = options(data)
@@ -126,7 +125,7 @@ fn all() -> Vec<Vec<i64>> {
     (0..GROUPS).map(committed).collect()
 }
 
-/// Undamaged, the snapshot is read, and everything is there.
+/// Asserts that the intact snapshot is loaded and all offsets are correct.
 pub(crate) fn expect_all(copy: &Path) {
     common::verify(copy);
     let (served, said) = start(copy);
@@ -135,7 +134,7 @@ pub(crate) fn expect_all(copy: &Path) {
     assert!(read, "no snapshot was read: {said}");
 }
 
-/// Flips a bit of the snapshot, which has to be named, and to cost nothing.
+/// Flips one bit of the snapshot. Checks that the corruption is reported and no offset changes.
 pub(crate) fn judge(at: &Flip, copy: &Path, tally: &mut Tally) -> Result<(), String> {
     let damaged = copy.join(at.relative);
     flip(&damaged, at.position, at.mask);
@@ -144,20 +143,20 @@ pub(crate) fn judge(at: &Flip, copy: &Path, tally: &mut Tally) -> Result<(), Str
     let (served, said) = start(copy);
     let told = format!("verify: {verified}\nstart: {said}");
     if served != all() {
-        return Err(format!("other offsets than were committed: {told}"));
+        return Err(format!("fetched offsets differ from the committed ones: {told}"));
     }
-    let left_aside = said.contains("left aside");
+    let left_aside = said.contains("ignoring invalid snapshot");
     if status.success() && !left_aside {
         tally.not_live += 1;
         return match at.aimed {
-            true => Err(format!("nobody notices: {told}")),
+            true => Err(format!("the corruption was not detected: {told}")),
             false => Ok(()),
         };
     }
     tally.detected += 1;
     let names = |told: &str| at.is_named(told, &damaged, u64::MAX);
     if !names(&verified) || !names(&said) {
-        return Err(format!("file and position are not named: {told}"));
+        return Err(format!("the report lacks the file and position: {told}"));
     }
     tally.named += 1;
     tally.contained += 1;

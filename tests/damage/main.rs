@@ -1,15 +1,14 @@
-//! Flipped bits in every kind of file of a real data directory: each is found, named with its file,
-//! position and partition, contained to what it touched, and never served.
+//! Flips bits in every type of file in a real data directory. Each flip must be detected, reported with its file,
+//! position and partition, contained to the affected data, and never served.
 //!
-//! A broker is killed in the middle of its work; then for each flip, in a copy of what it left:
-//! `tailwater verify`, a start, and a read of every partition. What is served is exact, byte for
-//! byte, or there is an error.
+//! A broker is killed while in use. For each flip, the test corrupts a copy of its data directory, runs `tailwater
+//! verify`, starts a broker and reads every partition. Each read must return the original bytes or an error.
 //!
-//! The flips are aimed at bytes that count (`aim.rs`): nothing else can be asked of the others. One
-//! more in each kind goes anywhere: it may cost nothing, but what it costs is named as well.
+//! Flips target live bytes, because corruption elsewhere need not be detected. One extra flip per file type hits a
+//! random position: it may have no effect, but any effect must be reported.
 //!
-//! `cargo test --test damage -- --flips 60` makes so many in each kind of file, `--seed` others;
-//! without arguments it is a short run, so that `cargo test` stays quick.
+//! `cargo test --test damage -- --flips 60` sets the number of flips per file type, and `--seed` selects other
+//! positions. The default run is short, to keep `cargo test` fast.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -33,10 +32,10 @@ use common::{Options, disk, scratch};
 
 const TOPIC: &str = "t";
 const PARTITIONS: i32 = 4;
-/// The largest value, and what a batch and a commit of it have around it.
+/// The largest value plus the overhead of its record batch and WAL batch.
 const UNIT_BYTES_MAX: u64 = 40_000 + 4_096;
 
-/// What came of the flips in one kind of file.
+/// The outcome counts for the flips in one type of file.
 #[derive(Debug, Default)]
 struct Tally {
     flips: usize,
@@ -65,7 +64,7 @@ fn main() {
     let copy = dir.path().join("copy");
     replicate(&data, &copy);
     let (expected, _) = start(&copy);
-    let expected = expected.expect("it starts undamaged");
+    let expected = expected.expect("the broker starts on the intact directory");
     assert!(expected.values().all(|(b, e)| *e == 0 && !b.is_empty()));
     let mut rounds = Rounds {
         flips,
@@ -73,7 +72,7 @@ fn main() {
         failures: Vec::new(),
     };
     println!(
-        "seed {seed}: flips, detected, named, contained, not live; starts refused, partitions out of service"
+        "seed {seed}: flips, detected, reported, contained, not live; failed startups, offline partitions"
     );
     for (kind, files) in aim::live(&data, &closed) {
         rounds.strike(&data, &copy, kind, &files, |flip, tally| {
@@ -89,10 +88,10 @@ fn main() {
         groups::judge(flip, &copy, tally)
     });
     assert!(rounds.failures.is_empty(), "{:#?}", rounds.failures);
-    println!("no flipped bit was served, and none that counts went unnamed");
+    println!("no corrupt data was served, and every flip in live data was reported");
 }
 
-/// Flips to be made in each kind of file, and what went wrong.
+/// The state of a test run: flips per file type, the random generator and the failures so far.
 struct Rounds {
     flips: u64,
     numbers: Numbers,
@@ -100,7 +99,7 @@ struct Rounds {
 }
 
 impl Rounds {
-    /// Flips bits in files of one kind, each in a copy of its own, and prints what came of it.
+    /// Flips bits in files of one type, each in a fresh copy of the directory, and prints the outcome counts.
     fn strike(
         &mut self,
         data: &Path,
@@ -109,7 +108,7 @@ impl Rounds {
         files: &aim::Live,
         judge: impl Fn(&Flip, &mut Tally) -> Result<(), String>,
     ) {
-        assert!(!files.is_empty(), "no {kind} with anything live in it");
+        assert!(!files.is_empty(), "no {kind} file has live data");
         let numbers = &mut self.numbers;
         let mut tally = Tally::default();
         for number in 0..=self.flips {
@@ -120,10 +119,10 @@ impl Rounds {
                     let range = pick(ranges, numbers);
                     range.start + numbers.below(range.end - range.start)
                 }
-                false => numbers.below(fs::metadata(file).expect("it is there").len()),
+                false => numbers.below(fs::metadata(file).expect("the file exists").len()),
             };
             let flip = Flip {
-                relative: file.strip_prefix(data).expect("below it"),
+                relative: file.strip_prefix(data).expect("the path is inside the directory"),
                 position,
                 mask: 1u8 << numbers.below(8),
                 aimed,
@@ -149,12 +148,12 @@ impl Rounds {
 }
 
 fn pick<'a, T>(of: &'a [T], numbers: &mut Numbers) -> &'a T {
-    &of[usize::try_from(numbers.below(of.len() as u64)).expect("few")]
+    &of[usize::try_from(numbers.below(of.len() as u64)).expect("value fits")]
 }
 
-/// A directory with whole segments and their indexes, several checkpoints, and a WAL in use, which
-/// has freed files already. Gives the segments that were whole at the last clean stop: what came
-/// later may be in the WAL as well.
+/// Fills a data directory with closed segments and their indexes, several checkpoints, and an active WAL that has
+/// already recycled files. Returns the indexes of the segments that were closed at the last clean shutdown; later data
+/// may also be in the WAL.
 fn fill(data: &Path) -> Vec<PathBuf> {
     let broker = options(data).start();
     Admin::new(&broker.bootstrap()).create(TOPIC, PARTITIONS, &[("segment.bytes", "1048576")]);
@@ -173,9 +172,9 @@ fn produce(broker: &common::Broker, batches: i32) {
     let mut numbers = Numbers(7);
     for number in 0..batches {
         let length = 10_000 + numbers.below(30_000);
-        let value = numbers.bytes(usize::try_from(length).expect("small"));
+        let value = numbers.bytes(usize::try_from(length).expect("value fits"));
         let produce = raw::produce(TOPIC, number % PARTITIONS, -1, &raw::batch(&value));
-        let answer = raw::call(&mut stream, &produce).expect("answered");
+        let answer = raw::call(&mut stream, &produce).expect("a response");
         assert_eq!(raw::produce_error(&answer, TOPIC), 0);
     }
 }
@@ -186,7 +185,7 @@ fn options(data: &Path) -> Options {
         .flag("--shards", "1")
 }
 
-/// What every partition serves: its batches, and the error code that came after them.
+/// Per partition, the fetched batches and the error code that ended the read.
 type Served = BTreeMap<i32, (Vec<u8>, i16)>;
 
 fn served(broker: &common::Broker) -> Served {
@@ -195,9 +194,10 @@ fn served(broker: &common::Broker) -> Served {
         let (mut all, mut offset) = (Vec::new(), 0);
         loop {
             let request = raw::fetch(TOPIC, partition, offset, 0);
-            let answer = raw::call(&mut stream, &request).expect("answered");
+            let answer = raw::call(&mut stream, &request).expect("a response");
             let error = raw::fetch_error(&answer, TOPIC);
-            // After it: high watermark, last stable offset, aborted transactions, length.
+            // The error code is followed by the high watermark, last stable offset, aborted transactions and records
+            // length.
             let at = 4 + 4 + 4 + 2 + TOPIC.len() + 4 + 4 + 2 + 8 + 8 + 4 + 4;
             let records = answer.get(at..).unwrap_or_default();
             if error != 0 || records.is_empty() {
@@ -213,7 +213,7 @@ fn served(broker: &common::Broker) -> Served {
     (0..PARTITIONS).map(read).collect()
 }
 
-/// A copy that shares nothing with the original; holes stay holes.
+/// Replaces `to` with an independent copy of `from`, keeping sparse files sparse.
 fn replicate(from: &Path, to: &Path) {
     let _ = fs::remove_dir_all(to);
     let copied = Command::new("cp")
@@ -229,7 +229,7 @@ struct Flip<'a> {
     relative: &'a Path,
     position: u64,
     mask: u8,
-    /// At something that counts.
+    /// Whether the flip targets a live byte.
     aimed: bool,
 }
 
@@ -248,7 +248,7 @@ impl Flip<'_> {
         let (served, log) = start(copy);
         let told = format!("verify: {said}\nstart: {log}");
         if told.contains("panicked") {
-            return Err(format!("something panics: {told}"));
+            return Err(format!("the broker or verify panicked: {told}"));
         }
         let mut touched = Vec::new();
         match &served {
@@ -257,7 +257,7 @@ impl Flip<'_> {
                 for (partition, (bytes, error)) in served {
                     let (whole, _) = &expected[partition];
                     if !whole.starts_with(bytes) {
-                        return Err(format!("partition {partition} serves what was never there"));
+                        return Err(format!("partition {partition} served data that was never produced"));
                     }
                     if bytes.len() < whole.len() {
                         touched.push((*partition, *error));
@@ -271,7 +271,7 @@ impl Flip<'_> {
         if status.success() && !costs {
             tally.not_live += 1;
             return match self.aimed {
-                true => Err(format!("nobody notices: {told}")),
+                true => Err(format!("the corruption was not detected: {told}")),
                 false => Ok(()),
             };
         }
@@ -281,34 +281,35 @@ impl Flip<'_> {
             _ => UNIT_BYTES_MAX,
         };
         if !self.is_named(&told, &damaged, reach) {
-            return Err(format!("file and position are not named: {told}"));
+            return Err(format!("the report lacks the file and position: {told}"));
         }
         for (partition, error) in &touched {
             let names = [format!("-{partition} "), format!("/{partition}/")];
             if *error == 0 || !names.iter().any(|name| told.contains(name)) {
                 return Err(format!(
-                    "partition {partition} ends early with error {error}, unnamed: {told}"
+                    "partition {partition} ends early with error {error} but was not reported: {told}"
                 ));
             }
         }
         tally.named += 1;
-        // A batch, an entry or a commit of one: every produce has been alone in its commit.
+        // Each produce had its own WAL batch, so a corrupt record batch, WAL entry or WAL batch affects at most one
+        // partition.
         let most = match kind {
-            "root" | "checkpoint" => usize::try_from(PARTITIONS).expect("few"),
+            "root" | "checkpoint" => usize::try_from(PARTITIONS).expect("value fits"),
             "index" => 0,
             _ => 1,
         };
         if touched.len() > most || (served.is_none() && !matches!(kind, "root" | "checkpoint")) {
-            return Err(format!("it is not contained: {touched:?} {told}"));
+            return Err(format!("the corruption was not contained: {touched:?} {told}"));
         }
         tally.contained += 1;
         Ok(())
     }
 
-    /// A line names the file with the position of the commit, batch, entry or group that the flip is in:
-    /// at or before it, and no further away than `reach`.
+    /// Returns whether the output reports the corrupted file with the position of the enclosing WAL batch, record
+    /// batch, entry or checkpoint record: at or before the flip, and less than `reach` bytes away.
     fn is_named(&self, told: &str, damaged: &Path, reach: u64) -> bool {
-        let name = format!("{} is damaged at byte ", damaged.display());
+        let name = format!("{} is corrupt at byte ", damaged.display());
         told.match_indices(&name).any(|(at, name)| {
             let digits = told[at + name.len()..].split(|c: char| !c.is_ascii_digit());
             let named = digits
@@ -333,12 +334,13 @@ fn flip(file: &Path, position: u64, mask: u8) {
         .expect("flipped");
 }
 
-/// Starts, reads everything and kills it: what was served, if it served, and what was said.
+/// Starts a broker, reads everything and kills it. Returns the fetched data (`None` if startup failed) and the broker's
+/// output.
 fn start(data: &Path) -> (Option<Served>, String) {
     let log: PathBuf = data.with_extension("said");
     let options = options(data).log(&log, "warn");
     let said = || fs::read_to_string(&log).expect("a log");
-    // A start that is refused is no reason to print a backtrace.
+    // A failed startup is expected here, so suppress the panic output.
     let hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(|_| {}));
     let broker = std::panic::catch_unwind(|| options.start());

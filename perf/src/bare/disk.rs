@@ -1,4 +1,4 @@
-//! How long a write of 4 KiB takes to be durable, one after the other, on a shard that does nothing else.
+//! Measures the latency of sequential durable 4 KiB writes on an otherwise idle shard.
 
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Sender, channel};
@@ -11,7 +11,7 @@ use crate::times::Times;
 
 const WARM_UP: usize = 100;
 
-/// To the zero-filled file at `path`, again and again, for so long.
+/// Writes repeatedly to the zero-filled file at `path` for `lasting_ns` and returns the latencies.
 pub(super) fn measure(
     path: PathBuf,
     cpu: usize,
@@ -25,13 +25,13 @@ pub(super) fn measure(
     };
     shards::run(super::config(vec![cpu], poll), main)?.join()?;
     let times: std::io::Result<Times> =
-        receiver.recv().context("the shard ended without a word")?;
+        receiver.recv().context("the shard exited without sending a result")?;
     Ok(times?)
 }
 
 async fn write(path: &Path, lasting_ns: u64, sender: &Sender<std::io::Result<Times>>) {
     let written = writes(path, lasting_ns).await;
-    sender.send(written).expect("it is waited for");
+    sender.send(written).expect("the receiver outlives the shards");
 }
 
 async fn writes(path: &Path, lasting_ns: u64) -> std::io::Result<Times> {

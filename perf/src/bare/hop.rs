@@ -1,5 +1,5 @@
-//! How long a message takes from one shard to another, both spinning, each on a core of its own: half
-//! of a call's round trip through the broker's own mesh.
+//! Measures one-way cross-shard message latency, as half the round trip of a call through the broker's mesh. Both
+//! shards busy-poll on separate cores.
 
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,14 +10,14 @@ use tailwater_shards::{self as shards, Answer, Mesh, Poll, ShardId, mesh};
 use crate::clock;
 use crate::times::Times;
 
-/// What a produce or a fetch hands over is about this large.
+/// A payload about the size of a cross-shard produce or fetch message.
 type Request = [u64; 8];
 
 const WARM_UP: usize = 10_000;
 
-/// Between shards on these cores, for so long.
+/// Measures the latency between two shards on `cpus` for `lasting_ns`.
 pub(super) fn measure(cpus: [usize; 2], lasting_ns: u64) -> anyhow::Result<Times> {
-    ensure!(cpus[0] != cpus[1], "two shards that spin need two cores");
+    ensure!(cpus[0] != cpus[1], "two busy-polling shards need two different cores");
     let ends = mesh::<Request, u64>(2, 1024).into_iter();
     let ends: Arc<Vec<_>> = Arc::new(ends.map(|end| Mutex::new(Some(end))).collect());
     let (sender, receiver) = channel();
@@ -27,7 +27,7 @@ pub(super) fn measure(cpus: [usize; 2], lasting_ns: u64) -> anyhow::Result<Times
         async move {
             let end = &ends[usize::from(id.0)];
             let end = end.lock().unwrap_or_else(PoisonError::into_inner).take();
-            let mesh = end.expect("each shard begins once").attach();
+            let mesh = end.expect("each shard starts once").attach();
             if id == ShardId(0) {
                 ask(&mesh, lasting_ns, &sender).await;
             } else {
@@ -36,7 +36,7 @@ pub(super) fn measure(cpus: [usize; 2], lasting_ns: u64) -> anyhow::Result<Times
         }
     };
     shards::run(config, main)?.join()?;
-    receiver.recv().context("the shards ended without a word")
+    receiver.recv().context("the shards exited without sending a result")
 }
 
 async fn ask(mesh: &Mesh<Request, u64>, lasting_ns: u64, sender: &Sender<Times>) {
@@ -48,7 +48,7 @@ async fn ask(mesh: &Mesh<Request, u64>, lasting_ns: u64, sender: &Sender<Times>)
             break;
         }
         let answered = mesh.call(to, [1; 8]).await;
-        answered.expect("the other shard serves until it is told to end");
+        answered.expect("the other shard serves until the stop request");
         calls += 1;
         if calls == WARM_UP {
             end_ns = clock::now_ns() + lasting_ns;
@@ -56,12 +56,12 @@ async fn ask(mesh: &Mesh<Request, u64>, lasting_ns: u64, sender: &Sender<Times>)
             times.record((clock::now_ns() - began_ns) / 2);
         }
     }
-    sender.send(times).expect("it is waited for");
+    sender.send(times).expect("the receiver outlives the shards");
     let ended = mesh.call(to, [0; 8]).await;
-    ended.expect("its last answer");
+    ended.expect("the stop request gets a response");
 }
 
-/// Until a request of zeros.
+/// Serves requests until it receives one that is all zeros.
 async fn serve(mesh: Mesh<Request, u64>) {
     let end = shards::Shutdown::new();
     let ended = end.clone();

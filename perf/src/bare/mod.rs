@@ -1,6 +1,6 @@
-//! What the broker's own shards do with nothing of a broker's above them.
+//! Benchmarks of the shard runtime alone, without the broker on top.
 //!
-//! Each measurement has a process of its own: shards leave traces in the one they ran in.
+//! Each benchmark runs in a separate process, because running shards changes process-wide state.
 
 mod disk;
 mod hop;
@@ -15,12 +15,12 @@ use tailwater_shards::{Poll, RunConfig};
 use crate::poller::Wait;
 use crate::times::Times;
 
-/// What to measure, as the other process is told.
+/// A runtime benchmark, passed to the subprocess as JSON.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Bare {
-    /// Half of a call from one shard to another.
+    /// One-way latency of a cross-shard call (half the round trip).
     Hop { from_cpu: usize, to_cpu: usize },
-    /// A durable write of 4 KiB to a file that is there.
+    /// Latency of a durable 4 KiB write to an existing file.
     Write {
         path: PathBuf,
         cpu: usize,
@@ -29,7 +29,7 @@ pub(crate) enum Bare {
 }
 
 impl Bare {
-    /// Measures in a process of its own, for so long.
+    /// Runs the benchmark in a subprocess for `lasting_ns`.
     pub(crate) fn in_a_process(&self, lasting_ns: u64) -> anyhow::Result<Times> {
         let mut command = Command::new(std::env::current_exe()?);
         command.arg("bare").arg(serde_json::to_string(self)?);
@@ -41,7 +41,7 @@ impl Bare {
         Times::decode(said.trim())
     }
 
-    /// Measures here what another process was asked for.
+    /// Runs the JSON-encoded benchmark `asked` in this process. Called by the subprocess.
     pub(crate) fn measure(asked: &str, lasting_ns: u64) -> anyhow::Result<Times> {
         match serde_json::from_str(asked)? {
             Bare::Hop { from_cpu, to_cpu } => hop::measure([from_cpu, to_cpu], lasting_ns),
@@ -56,7 +56,7 @@ impl Bare {
     }
 }
 
-/// Shards as a broker has them by default on this kernel.
+/// Returns the shard configuration that the broker uses by default on this kernel.
 fn config(cpus: Vec<usize>, poll: Poll) -> RunConfig {
     RunConfig {
         poll,

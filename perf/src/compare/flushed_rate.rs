@@ -1,4 +1,4 @@
-//! The rate at which a Kafka that syncs each message is compared: the highest that it keeps up with.
+//! Finds the highest request rate that Kafka sustains with `flush.messages=1`. Both brokers are compared at that rate.
 
 use crate::driver;
 use crate::lab::Lab;
@@ -9,11 +9,11 @@ use crate::suite::{Row, Work};
 use super::goals;
 
 const RATES: [u64; 6] = [250, 500, 1000, 2000, 4000, 8000];
-/// The row that keeps it, so that a run that goes on has the same.
+/// Id of the stored result that holds the rate, so that a resumed run uses the same rate.
 const ID: &str = "flushed-rate";
-const FACT: &str = "records/s kept up with";
+const FACT: &str = "sustained records/s";
 
-/// What an earlier part of the run has found.
+/// Returns the rate that this run has already found, if any.
 pub(super) fn found(store: &Store) -> anyhow::Result<Option<u64>> {
     let records = store.records()?;
     let kept = records.iter().find(|record| record.id == ID);
@@ -21,7 +21,8 @@ pub(super) fn found(store: &Store) -> anyhow::Result<Option<u64>> {
     Ok(rate.map(|rate| *rate as u64))
 }
 
-/// Tries one rate after the other. Where there is no Kafka, the least: its rows are absent then.
+/// Tries increasing rates and returns the highest one sustained. Returns the lowest rate if Kafka is unavailable; its
+/// scenarios are then skipped.
 pub(super) fn search(store: &Store, lab: &mut Lab) -> anyhow::Result<u64> {
     let mut best = RATES[0];
     for rate in RATES {

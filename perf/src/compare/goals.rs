@@ -1,4 +1,4 @@
-//! What is compared with what: the sides, each measured once or twice a round, and the goals.
+//! The performance goals and the scenarios ("sides") that they compare. Each side is measured once or twice per round.
 
 mod pairs;
 mod sides;
@@ -9,7 +9,7 @@ use crate::suite::Work;
 pub(crate) use pairs::pairs;
 pub(crate) use sides::{flushed_at, sides};
 
-/// Something that is measured in every round.
+/// A scenario that is measured in every round, as one side of a comparison.
 pub(crate) struct Side {
     pub(crate) name: &'static str,
     pub(crate) title: &'static str,
@@ -17,21 +17,21 @@ pub(crate) struct Side {
     pub(crate) work: Work,
 }
 
-/// A figure of a side.
+/// A metric of a side.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Figure {
-    /// A percentile of one of its histograms, in microseconds.
+    /// A percentile of the named histogram, in microseconds.
     Part(&'static str, f64),
-    /// A single figure.
+    /// The named scalar metric.
     Fact(&'static str),
 }
 
-/// A line of the table of goals.
+/// One row of the goals table: a metric, an optional baseline and the goal.
 pub(crate) struct Pair {
     pub(crate) what: &'static str,
     pub(crate) side: &'static str,
     pub(crate) figure: Figure,
-    /// What it is divided by; without it the goal is of the figure itself.
+    /// The baseline that the metric is divided by. If `None`, the goal applies to the metric itself.
     pub(crate) over: Option<(&'static str, Figure)>,
     pub(crate) goal: Goal,
 }
@@ -57,7 +57,7 @@ mod tests {
             };
             assert!(
                 pairs().iter().any(used),
-                "{} is measured for nothing",
+                "no goal uses side {}",
                 side.name
             );
         }

@@ -1,7 +1,8 @@
-//! `compare`: rounds of both sides of every goal, beside each other, and how sure the ratios are.
+//! The `compare` subcommand: measures both sides of every goal in interleaved rounds and reports their ratios with
+//! confidence intervals.
 //!
-//! The side that a goal is about is measured twice a round, once before and once after the others: what
-//! the second differs from the first by is the noise that no ratio can be told from (A/A).
+//! The side under test is measured twice per round, before and after the others. The difference between those two
+//! measurements (an A/A test) is the noise floor for the ratios.
 
 mod flushed_rate;
 mod goals;
@@ -20,7 +21,7 @@ use crate::times::Times;
 use goals::{Figure, Pair, Side};
 use statistics::{Goal, Ratio, ratio};
 
-/// What to compare.
+/// Options of a `compare` run.
 pub(crate) struct ComparePlan {
     pub(crate) broker: PathBuf,
     pub(crate) broker_flags: Vec<String>,
@@ -30,11 +31,11 @@ pub(crate) struct ComparePlan {
     pub(crate) with_kafka: bool,
     pub(crate) rounds: usize,
     pub(crate) slice: Duration,
-    /// Only goals whose lines hold this.
+    /// Only goals whose description contains this text are checked.
     pub(crate) only: String,
 }
 
-/// Measures the rounds that are not there yet and tells the ratios.
+/// Measures the missing rounds and reports the ratios.
 pub(crate) fn run(plan: ComparePlan) -> anyhow::Result<()> {
     std::fs::create_dir_all(&plan.out)?;
     let machine = Machine::describe(&plan.out)?;
@@ -105,8 +106,7 @@ fn lab_plan(plan: &ComparePlan, scratch: PathBuf) -> anyhow::Result<LabPlan> {
     })
 }
 
-/// A round: all sides, from the front in one round and from the back in the next, then those again that
-/// goals are about.
+/// Returns the order of one round: all sides, then the sides under test a second time. Odd rounds run in reverse order.
 fn in_turn<'a>(sides: &'a [Side], pairs: &[Pair], round: usize) -> Vec<(String, &'a Side)> {
     let about = |side: &&Side| pairs.iter().any(|pair| pair.side == side.name);
     let once = sides.iter().map(|side| (side.name.to_owned(), side));
@@ -121,7 +121,7 @@ fn in_turn<'a>(sides: &'a [Side], pairs: &[Pair], round: usize) -> Vec<(String, 
     order
 }
 
-/// The second measurement of a side.
+/// Returns the id of a side's second measurement in a round.
 fn again(name: &str) -> String {
     format!("{name}-again")
 }
@@ -137,7 +137,7 @@ fn row(id: &str, side: &Side) -> Row {
     }
 }
 
-/// The figure of one round; None when it is absent.
+/// Returns a metric's value in one round, or `None` if it was not measured.
 fn value(
     records: &[Record],
     id: &str,
@@ -159,7 +159,7 @@ fn value(
     })
 }
 
-/// Both sides' values of the rounds that have both.
+/// Returns the values of both sides for the rounds in which both were measured.
 fn both(
     records: &[Record],
     rounds: usize,
@@ -182,10 +182,10 @@ fn both(
 const HEAD: [&str; 9] = [
     "",
     "median",
-    "of",
+    "baseline",
     "ratio",
     "95% interval",
-    "rounds' range",
+    "range (rounds)",
     "goal",
     "",
     "noise (A/A), 95% interval",
@@ -202,22 +202,22 @@ fn tell(
     for pair in pairs {
         rows.push(cells(&records, configuration.rounds, pair)?);
     }
-    let mut page = Page::new("Compared");
+    let mut page = Page::new("Performance goals");
     page.facts(&[
         ("machine", machine.line()),
         ("broker", configuration.against.clone()),
         (
             "rounds",
             format!(
-                "{} of {} ms a side",
+                "{} of {} ms per scenario",
                 configuration.rounds, configuration.slice_ms
             ),
         ),
         (
-            "Kafka with sync",
+            "Kafka with fsync",
             match flushed_rate::found(store)? {
-                Some(rate) => format!("keeps up with {rate}/s"),
-                None => "was not there".to_owned(),
+                Some(rate) => format!("sustains {rate}/s"),
+                None => "not measured".to_owned(),
             },
         ),
         (
@@ -229,14 +229,14 @@ fn tell(
         ),
     ]);
     page.text(
-        "A ratio is of the medians over rounds; its interval is a bootstrap over rounds. Met or not met is \
-         said only when the whole interval lies on one side of the goal. Noise is the same side measured \
-         twice a round. Times are microseconds from when a request was meant to be sent. While a side is \
-         measured, all others that run stand still (SIGSTOP), and what they have written is on the disk; \
-         Kafka is given a longer broker.session.timeout.ms for that, and is otherwise as it comes.",
+        "Each ratio compares medians over rounds, with a bootstrap confidence interval. A goal is reported as met or \
+         not met only if the whole interval lies on one side of it. Noise compares two measurements of the same \
+         scenario in one round. Latencies are in microseconds from the scheduled send time. During each measurement, \
+         all other brokers are paused (SIGSTOP) and their writes are flushed to disk. Kafka runs with a longer \
+         broker.session.timeout.ms to allow that, and otherwise with its defaults.",
     );
     page.table(&HEAD, &rows);
-    page.heading("What an acknowledgement survives");
+    page.heading("Durability of acknowledged writes");
     let survives = goals::sides(0)
         .into_iter()
         .map(|side| vec![side.title.to_owned(), side.survives.to_owned()]);
@@ -269,7 +269,7 @@ fn cells(records: &[Record], rounds: usize, pair: &Pair) -> anyhow::Result<Vec<S
         });
         let mut cells = vec![String::new(); HEAD.len()];
         cells[0] = pair.what.to_owned();
-        cells[3] = format!("absent: {}", why.map_or("not measured", String::as_str));
+        cells[3] = format!("skipped: {}", why.map_or("not measured", String::as_str));
         cells[6] = pair.goal.to_string();
         return Ok(cells);
     };

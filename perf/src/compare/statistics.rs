@@ -1,33 +1,33 @@
-//! A ratio of medians, how sure it is, and what the same thing measured twice differs by.
+//! Ratios of medians with bootstrap confidence intervals, and their evaluation against goals.
 
 use crate::frames::Noise;
 use crate::report::median;
 
-/// Resamples of a bootstrap.
+/// Number of bootstrap resamples.
 const RESAMPLES: usize = 4000;
-/// Both ends of the interval that holds 95 of 100 resamples.
+/// Quantiles that delimit the 95% confidence interval.
 const INTERVAL: (f64, f64) = (0.025, 0.975);
 
 /// The ratio of two medians over rounds.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Ratio {
     pub(crate) median: f64,
-    /// The 95% confidence interval, by bootstrap over rounds.
+    /// Lower end of the 95% confidence interval, bootstrapped over rounds. `high` is the upper end.
     pub(crate) low: f64,
     pub(crate) high: f64,
-    /// The least and the greatest ratio of a single round.
+    /// The smallest ratio of any single round. `most` is the largest.
     pub(crate) least: f64,
     pub(crate) most: f64,
     pub(crate) rounds: usize,
 }
 
-/// With fewer rounds nothing is said of a goal.
+/// Minimum number of rounds for a goal to be evaluated.
 pub(crate) const ROUNDS_MIN: usize = 10;
 
-/// `a` over `b`, one value of each a round. A round's pair stays together when rounds are resampled:
-/// what disturbed both counts once. None without rounds.
+/// Returns the ratio of the medians of `a` and `b`, which hold one value per round, or `None` if they are empty.
+/// Resampling keeps each round's pair together, so a disturbance that affected both sides counts once.
 pub(crate) fn ratio(a: &[f64], b: &[f64]) -> Option<Ratio> {
-    assert_eq!(a.len(), b.len(), "one of each a round");
+    assert_eq!(a.len(), b.len(), "both sides have one value per round");
     if a.is_empty() {
         return None;
     }
@@ -55,7 +55,7 @@ pub(crate) fn ratio(a: &[f64], b: &[f64]) -> Option<Ratio> {
     })
 }
 
-/// What a goal asks of a ratio.
+/// The limit that a ratio must meet.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Goal {
     AtMost(f64),
@@ -63,7 +63,7 @@ pub(crate) enum Goal {
 }
 
 impl Goal {
-    /// In words; `undecided` when the interval holds the goal.
+    /// Returns whether the goal is met, as text: `undecided` if the confidence interval contains the limit.
     pub(crate) fn verdict(self, ratio: &Ratio) -> &'static str {
         let (surely, surely_not) = match self {
             Goal::AtMost(most) => (ratio.high <= most, ratio.low > most),

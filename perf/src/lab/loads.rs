@@ -1,4 +1,4 @@
-//! Loads on a broker: topics are made, filled where a row wants that, and deleted again.
+//! Runs a workload against a broker: creates its topics, prefills them if required, and deletes them afterwards.
 
 use std::net::SocketAddr;
 
@@ -18,11 +18,11 @@ use crate::tally::Outcome;
 
 const WARM_UP_NS: u64 = SECOND_NS / 2;
 
-/// Of what a reader of old data got, at least this part was read from the disk meanwhile, or the
-/// row tells of the broker's memory.
+/// Minimum ratio of disk reads to bytes consumed for a cold-read scenario to be valid. Below it, the scenario would
+/// measure the broker's cache.
 const FROM_DISK: f64 = 0.75;
 
-/// Bytes of values in a record of old data.
+/// Value size of prefilled records.
 const OLD_VALUE_BYTES: usize = 1024;
 
 impl Lab {
@@ -37,7 +37,7 @@ impl Lab {
         Ok(Measured::of_outcome(&outcome, workload))
     }
 
-    /// Makes the topics, carries the load out, deletes them.
+    /// Creates the topics, runs the load and deletes the topics.
     pub(super) fn run_load(
         &mut self,
         addr: SocketAddr,
@@ -79,7 +79,7 @@ impl Lab {
             true => control.log_start(&topic).map(|first| first > 0),
             false => Ok(true),
         };
-        // Deleted whatever came of it, so that rows do not fill the disk.
+        // Delete the topic even if the load failed, so that scenarios do not fill the disk.
         let deleted = control.delete(&topic);
         let outcome = Outcome {
             broker_cpu_ns: used.map(|used| used.cpu_ns),
@@ -88,13 +88,13 @@ impl Lab {
         deleted?;
         ensure!(
             deleted_any?,
-            "retention has deleted nothing: log.retention.check.interval.ms is to be a second or so"
+            "retention deleted no segment; set log.retention.check.interval.ms to about 1000"
         );
         if let Beside::Backfill { from_disk, .. } = workload.beside {
             control.delete(&old)?;
             ensure!(
                 !from_disk || used.is_some_and(|used| is_cold(&used, &outcome)),
-                "the old data was not read from the disk: of {} bytes that came, {} were read there",
+                "the backfill was served from cache: {} bytes consumed, but only {} read from disk",
                 outcome.read_bytes,
                 used.map_or(0, |used| used.disk_bytes)
             );
@@ -102,7 +102,8 @@ impl Lab {
         Ok(outcome)
     }
 
-    /// The readers of the row, and what they need: another topic's old data, or a backlog of its own.
+    /// Returns the scenario's consumers, after writing the data that they need: a separate topic for a backfill, or a
+    /// backlog in the main topic.
     fn readers(
         &self,
         addr: SocketAddr,
@@ -132,7 +133,7 @@ impl Lab {
         Ok(readers)
     }
 
-    /// The name of a topic that nobody has.
+    /// Returns an unused topic name.
     pub(super) fn new_topic(&mut self) -> String {
         self.topics += 1;
         format!("perf-{}-{}", std::process::id(), self.topics)
@@ -163,14 +164,14 @@ impl Lab {
                 warm_up_ns: 0,
                 lasting_ns: SECOND_NS / 4,
             })?;
-            ensure!(outcome.records > 0, "old data could not be written");
+            ensure!(outcome.records > 0, "prefilling the topic failed: no record was acknowledged");
             written += outcome.records;
         }
         Ok(())
     }
 }
 
-/// What a process has used.
+/// CPU time and disk reads of a process.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Used {
     pub(super) cpu_ns: u64,
@@ -197,7 +198,8 @@ fn is_cold(used: &Used, outcome: &Outcome) -> bool {
     outcome.read_bytes > 0 && used.disk_bytes as f64 >= FROM_DISK * outcome.read_bytes as f64
 }
 
-/// A backlog is drained from the first moment on: none of that is to be left out.
+/// Returns the warm-up time. A backlog scenario has none, because draining starts immediately and must be measured in
+/// full.
 fn warm_up_ns(workload: &Workload) -> u64 {
     match workload.beside {
         Beside::Backlog { .. } => 0,
@@ -229,6 +231,6 @@ mod tests {
         };
         assert!(is_cold(&used(990), &outcome) && is_cold(&used(5000), &outcome));
         assert!(!is_cold(&used(0), &outcome) && !is_cold(&used(700), &outcome));
-        assert!(!is_cold(&used(1), &Outcome::default()), "nothing came");
+        assert!(!is_cold(&used(1), &Outcome::default()), "nothing was consumed");
     }
 }

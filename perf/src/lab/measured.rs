@@ -1,4 +1,4 @@
-//! What came of a row, from what was seen.
+//! Converts raw observations into a scenario's named metrics.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use crate::suite::{Beside, Workload};
 use crate::tally::Outcome;
 use crate::times::Times;
 
-/// Histograms and single figures, by name with their unit.
+/// Histograms and scalar metrics, keyed by a name that includes the unit.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Measured {
     pub(crate) histograms: BTreeMap<&'static str, Times>,
@@ -18,7 +18,7 @@ pub(crate) struct Measured {
 }
 
 impl Measured {
-    /// Single figures only.
+    /// Creates a result with scalar metrics only.
     pub(super) fn of_facts(facts: impl IntoIterator<Item = (&'static str, f64)>) -> Self {
         Self {
             histograms: BTreeMap::new(),
@@ -26,7 +26,7 @@ impl Measured {
         }
     }
 
-    /// Of one kind of time.
+    /// Creates a result with a single latency histogram.
     pub(super) fn of_latency(times: Times) -> Self {
         Self {
             histograms: BTreeMap::from([("latency", times)]),
@@ -38,24 +38,24 @@ impl Measured {
         Self::of_facts([("read MB/s", bytes_per_second / 1e6)])
     }
 
-    /// A broker that has answered for the first time.
+    /// Creates the startup result of a broker that has sent its first response.
     pub(super) fn of_start(took: Duration, broker: &Peer) -> Self {
         let mb = |kib: u64| kib as f64 * 1024.0 / 1e6;
         Self::of_facts([
-            ("to the first answer, ms", took.as_secs_f64() * 1e3),
+            ("time to first response, ms", took.as_secs_f64() * 1e3),
             ("resident MB", mb(machine::resident_kib(broker.pid))),
-            // Registered with the rings, and part of what is resident.
-            ("of it pinned MB", mb(machine::pinned_kib(broker.pid))),
+            // Memory registered with io_uring. It is included in the resident size.
+            ("pinned MB", mb(machine::pinned_kib(broker.pid))),
         ])
     }
 
-    /// A load.
+    /// Creates the result of a load.
     pub(super) fn of_outcome(outcome: &Outcome, workload: &Workload) -> Self {
         let mut measured = Self::default();
         for (name, times) in [
             ("latency", &outcome.latency),
             ("send delay", &outcome.send_delay),
-            ("between the host's stops", &outcome.between_stops()),
+            ("latency excl. host pauses", &outcome.between_stops()),
             ("produce to consume", &outcome.consume),
         ] {
             if times.len() > 0 {
@@ -64,15 +64,15 @@ impl Measured {
         }
         let facts = &mut measured.facts;
         if let Some(stops) = &outcome.stops {
-            facts.insert("host stopped, ms", stops.total_ms());
-            facts.extend(stops.beat_ms().map(|ms| ("its beat, ms", ms)));
+            facts.insert("host paused, ms", stops.total_ms());
+            facts.extend(stops.beat_ms().map(|ms| ("host pause period, ms", ms)));
         }
         if workload.acks != 0 {
             facts.insert("records/s", outcome.per_second());
-            facts.insert("unanswered", outcome.unanswered as f64);
+            facts.insert("requests without response", outcome.unanswered as f64);
         }
         if workload.tail_readers > 0 {
-            facts.insert("unread", outcome.unread as f64);
+            facts.insert("unread records", outcome.unread as f64);
         }
         if let Some(spent_ns) = outcome.broker_cpu_ns.filter(|_| outcome.handled > 0) {
             let us = spent_ns as f64 / 1e3 / outcome.handled as f64;

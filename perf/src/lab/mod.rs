@@ -1,4 +1,4 @@
-//! Carries rows out: the brokers that are measured, the references beside them, and the cores.
+//! The testbed that runs scenarios. It manages the brokers under test, the baselines and CPU pinning.
 
 mod loads;
 mod measured;
@@ -23,49 +23,48 @@ use loads::Used;
 
 pub(crate) use measured::Measured;
 
-/// Where everything is.
+/// Configuration of the testbed.
 pub(crate) struct LabPlan {
-    /// A broker that runs already.
+    /// Address of a broker that is already running.
     pub(crate) against: Option<SocketAddr>,
-    /// The program of a broker to be started here.
+    /// Broker binary for the testbed to start.
     pub(crate) broker: Option<PathBuf>,
-    /// Flags for it beyond those that place it.
+    /// Broker flags in addition to those that the testbed sets.
     pub(crate) broker_flags: Vec<String>,
     pub(crate) scratch: PathBuf,
-    /// The first is the usual one; a row's shards go round on all of them.
+    /// A single shard runs on the first CPU. Multiple shards are assigned round-robin to all of them.
     pub(crate) broker_cpus: Vec<usize>,
     pub(crate) client_cpus: Vec<usize>,
-    /// How long a row is measured.
+    /// Duration of each measurement.
     pub(crate) slice_ns: u64,
     pub(crate) with_kafka: bool,
 }
 
-/// Peers that run, and what they need.
+/// The running brokers and the resources that scenarios share.
 pub(crate) struct Lab {
     plan: LabPlan,
     raw: RawDisk,
-    /// The broker under measurement, if it was started here.
+    /// The broker under test, if the testbed started it.
     broker: Option<Peer>,
-    /// The same with `--poll spin`, started when a row first wants it.
+    /// A second broker with `--poll spin`, started on first use.
     spinner: Option<Peer>,
-    /// Started when a row first wants it; an error says why it is absent.
+    /// Started on first use. An error holds the reason why it is unavailable.
     kafka: Option<Result<Peer, String>>,
     redis: Option<Result<Peer, String>>,
     topics: usize,
 }
 
-/// A Java program is compiled while it runs: so long it is loaded before it counts.
+/// Duration of the load that warms up Kafka's JIT compiler before measurements start.
 const KAFKA_WARM_UP_NS: u64 = 15 * SECOND_NS;
-/// What is too much goes at once, not within five minutes: rows are shorter.
+/// Checks retention every second, because scenarios are shorter than the default interval of five minutes.
 const RETENTION_EACH_SECOND: &[&str] = &["--set", "log.retention.check.interval.ms=1000"];
 const RESTART_MAX: Duration = Duration::from_secs(60);
 
-/// A Kafka that stands still while other rows are measured is not to lose its session meanwhile:
-/// the one setting that it does not have by default.
+/// Kafka's only non-default setting. It keeps the broker session alive while Kafka is paused during other scenarios.
 const KAFKA_CONFIGS: &[&str] = &["broker.session.timeout.ms=1000000000"];
 
 impl Lab {
-    /// Starts the broker, if it is to be started here.
+    /// Starts the broker, unless the plan names one that is already running.
     pub(crate) fn open(plan: LabPlan) -> anyhow::Result<Self> {
         ensure!(
             plan.against.is_some() || plan.broker.is_some(),
@@ -117,7 +116,7 @@ impl Lab {
                 .plan
                 .broker
                 .clone()
-                .context("this row starts the broker itself: it needs --broker")?,
+                .context("this scenario starts its own broker and requires --broker")?,
             data_dir,
             cpus: match start.on {
                 Core::Broker if start.shards > 1 => self.plan.broker_cpus.clone(),
@@ -131,8 +130,8 @@ impl Lab {
         })
     }
 
-    /// Whoever was started here stands still while something else is measured on its core, and what
-    /// it has left to be written back is on the disk.
+    /// Pauses every managed broker except `but`, and flushes the dirty pages of Kafka and Redis, so that they do not
+    /// disturb the measurement.
     fn quiet(&self, but: Runs) -> anyhow::Result<Vec<Paused>> {
         let started = |peer: &'_ Option<Result<Peer, String>>| matches!(peer, Some(Ok(_)));
         let peers = [
@@ -153,7 +152,7 @@ impl Lab {
             .collect::<anyhow::Result<_>>()?;
         if started(&self.kafka) || started(&self.redis) {
             let dir = std::fs::File::open(&self.plan.scratch)?;
-            rustix::fs::syncfs(dir).context("writing back what peers have written")?;
+            rustix::fs::syncfs(dir).context("cannot flush the data of Kafka and Redis")?;
         }
         Ok(paused)
     }
@@ -168,7 +167,7 @@ impl Lab {
         Peer::tailwater(&self.tailwater("spinner", &start)?)
     }
 
-    /// Carries one row out, while the other brokers that were started here stand still.
+    /// Runs one scenario while the other managed brokers are paused.
     pub(crate) fn measure(&mut self, work: &Work) -> anyhow::Result<Measured> {
         let runs = Runs::of(work);
         if runs == Runs::Spinner && self.spinner.is_none() {
@@ -186,7 +185,7 @@ impl Lab {
                 self.load(addr, pid, workload)
             }
             Work::Spinning(workload) => {
-                let spinner = self.spinner.as_ref().context("just started")?;
+                let spinner = self.spinner.as_ref().context("the busy-polling broker was not started")?;
                 let (addr, pid) = (spinner.addr, spinner.pid);
                 self.load(addr, Some(pid), workload)
             }
@@ -236,7 +235,7 @@ impl Lab {
         }
     }
 
-    /// The disk by the broker's engine alone.
+    /// Measures durable writes through the broker's I/O engine alone.
     fn engine_disk(&self, wait: Wait) -> anyhow::Result<Measured> {
         let (cpu, client_cpu) = (self.plan.broker_cpus[0], self.client_cpu());
         let path = self.raw.path().to_owned();
@@ -246,13 +245,13 @@ impl Lab {
         times.map(Measured::of_latency)
     }
 
-    /// A load on a sink.
+    /// Runs a load against the `discard` sink.
     fn discard(&mut self, workload: &Workload) -> anyhow::Result<Measured> {
         let sink = self.sink()?;
         self.load(sink.addr, None, workload)
     }
 
-    /// It spins on the broker's core.
+    /// Starts a sink that busy-polls on the broker's core.
     fn sink(&self) -> anyhow::Result<Sink> {
         Sink::start(SinkPlan {
             listen: SocketAddr::from(([127, 0, 0, 1], 0)),
@@ -262,7 +261,7 @@ impl Lab {
         })
     }
 
-    /// A producer that is not ours, on the client's core.
+    /// Runs a third-party producer on the client's core.
     fn client(&mut self, client: Client, on: On) -> anyhow::Result<Measured> {
         let sink;
         let (addr, pid) = match on {
@@ -308,19 +307,19 @@ impl Lab {
         Ok(measured)
     }
 
-    /// Where it is, and its process if it was started here.
+    /// Returns the broker's address, and its process id if the testbed started it.
     fn broker_under_measurement(&self) -> anyhow::Result<(SocketAddr, Option<u32>)> {
         let started = self.broker.as_ref().map(|it| (it.addr, Some(it.pid)));
         started
             .or(self.plan.against.map(|addr| (addr, None)))
-            .context("a broker")
+            .context("no broker to measure")
     }
 
-    /// A load on a broker of the row's own.
+    /// Runs a load against a broker started for this scenario only.
     fn own(&mut self, start: &Own, load: &Workload) -> anyhow::Result<Measured> {
         let peer = Peer::tailwater(&self.tailwater("own", start)?)?;
         let usual = self.plan.client_cpus.clone();
-        // The two change places: they never share a core.
+        // Swap cores, so that the broker and the client never share one.
         if start.on == Core::Client {
             self.plan.client_cpus = vec![self.plan.broker_cpus[0]];
         }
@@ -331,7 +330,7 @@ impl Lab {
 
     fn redis(&mut self) -> anyhow::Result<SocketAddr> {
         let (dir, cpu) = (self.plan.scratch.join("redis"), self.plan.broker_cpus[0]);
-        // What one before it has written would be loaded first, and writes refused until then.
+        // Remove old data: Redis would load it first and reject writes in the meantime.
         if self.redis.is_none() && dir.exists() {
             std::fs::remove_dir_all(&dir)?;
         }
@@ -345,14 +344,14 @@ impl Lab {
     }
 
     fn kafka(&mut self) -> anyhow::Result<(SocketAddr, u32)> {
-        ensure!(self.plan.with_kafka, "left out by --no-kafka");
+        ensure!(self.plan.with_kafka, "disabled by --no-kafka");
         if self.kafka.is_none() {
             let dir = self.plan.scratch.join("kafka");
             if dir.exists() {
                 std::fs::remove_dir_all(&dir)?;
             }
             std::fs::create_dir_all(&dir)?;
-            println!("  starting a Kafka and warming it up");
+            println!("  starting and warming up Kafka");
             let started = Peer::kafka(&dir, self.plan.broker_cpus[0], KAFKA_CONFIGS);
             if let Ok(peer) = &started {
                 let warm_up = Workload {
@@ -365,13 +364,14 @@ impl Lab {
             }
             self.kafka = Some(started.map_err(|error| format!("{error:#}")));
         }
-        match self.kafka.as_ref().context("just set")? {
+        match self.kafka.as_ref().context("Kafka was not started")? {
             Ok(peer) => Ok((peer.addr, peer.pid)),
             Err(reason) => Err(anyhow::anyhow!("{reason}")),
         }
     }
 
-    /// A broker is started on an empty directory and left alone for a second.
+    /// Starts a broker on an empty directory. Measures the time to its first response, and its memory after one idle
+    /// second.
     fn start(&mut self) -> anyhow::Result<Measured> {
         let start = Own {
             shards: 1,
@@ -385,7 +385,7 @@ impl Lab {
         Ok(Measured::of_start(took, &broker))
     }
 
-    /// A broker is loaded for a second and a half and killed; how long the next one takes to answer.
+    /// Kills a broker after 1.5 seconds of load and measures the time from restart to the first response.
     fn restart(&mut self) -> anyhow::Result<Measured> {
         let start = Own {
             shards: 1,
@@ -408,14 +408,14 @@ impl Lab {
             load.join()
                 .map_err(|_| anyhow::anyhow!("the load panicked"))
         })?;
-        ensure!(loaded.is_err(), "a load outlived its broker");
+        ensure!(loaded.is_err(), "the load succeeded although its broker was killed");
         let again = Peer::tailwater(&plan)?;
         let took = control::await_answer(again.addr, again.began, RESTART_MAX)?;
         Ok(Measured::of_start(took, &again))
     }
 }
 
-/// Which of those that were started here is not to stand still.
+/// The managed broker that a scenario uses, which must not be paused.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Runs {
     Neither,

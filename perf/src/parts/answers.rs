@@ -1,15 +1,15 @@
-//! Reading what the broker answered, as far as a measurement has to.
+//! Minimal response parsing for the component benchmarks.
 
-/// Reads on through an answer's bytes. A broker whose answer is too short fails the measurement.
+/// A cursor over the bytes of a response. Reads panic if the response is truncated.
 pub struct Answer<'a>(&'a [u8]);
 
 impl<'a> Answer<'a> {
-    /// From behind the correlation id.
+    /// Creates a reader positioned after the correlation id.
     pub fn new(frame: &'a [u8]) -> Self {
         Self(frame).skip(4)
     }
 
-    /// Bytes within a frame.
+    /// Creates a reader over bytes that have no response header.
     pub fn bare(bytes: &'a [u8]) -> Self {
         Self(bytes)
     }
@@ -20,7 +20,7 @@ impl<'a> Answer<'a> {
     }
 
     pub fn take(&mut self, count: usize) -> &'a [u8] {
-        let (taken, rest) = self.0.split_at_checked(count).expect("a whole answer");
+        let (taken, rest) = self.0.split_at_checked(count).expect("the response is not truncated");
         self.0 = rest;
         taken
     }
@@ -49,7 +49,7 @@ impl<'a> Answer<'a> {
         self.take(length)
     }
 
-    /// Of flexible versions: a count, one more than it is where null can be said.
+    /// Reads an unsigned varint. In flexible versions, nullable lengths are encoded as the length plus one.
     pub fn varint(&mut self) -> usize {
         let (mut value, mut shift) = (0, 0);
         loop {
@@ -73,7 +73,7 @@ impl<'a> Answer<'a> {
     }
 }
 
-/// Checks a Produce answer: the least base offset given.
+/// Asserts that a Produce response has no errors and returns its smallest base offset.
 pub fn produced(frame: &[u8]) -> i64 {
     let mut answer = Answer::new(frame);
     let mut least = i64::MAX;
@@ -83,7 +83,7 @@ pub fn produced(frame: &[u8]) -> i64 {
             let (index, error) = (answer.i32(), answer.i16());
             assert_eq!(
                 error, 0,
-                "{topic}-{index} refused the batch with error {error}"
+                "produce to {topic}-{index} failed with error code {error}"
             );
             least = least.min(answer.i64());
             answer.take(16);

@@ -1,5 +1,5 @@
-//! A producer beside a running compaction: what it waits for its acknowledgements before, during and
-//! after, on the one shard that does both; and what the compaction comes to.
+//! Measures produce latency before, during and after log compaction on the same shard, and the compaction's throughput
+//! and cost.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -11,25 +11,26 @@ use super::{PartsPlan, answers, frames, ns};
 use crate::machine;
 use crate::times::Times;
 
-/// What is loaded before; nearly all of it is superseded.
+/// Bytes written before compaction starts. Nearly all records are superseded by later ones.
 const LOADED_BYTES: usize = 1 << 30;
 const SEGMENT_BYTES: usize = 64 << 20;
 const KEYS: u64 = 100_000;
 const RECORDS: usize = 280;
 const VALUE_BYTES: usize = 200;
-/// Different batches, sent in turn.
+/// Number of distinct batches, sent round-robin.
 const BATCHES: u64 = 500;
 const COMPACTED: &str = "compacted";
 const BESIDE: &str = "beside";
 const BESIDE_BYTES: usize = 1024;
-/// A log is looked at every 15 s.
+/// Timeout for compaction to start. The cleaner checks each log every 15 s.
 const BEGIN_MAX: Duration = Duration::from_secs(60);
-/// A broker that has read so much has begun. Less may be the file system's, or the staging ring's pages.
+/// Disk reads above which compaction counts as started. Smaller amounts may be file system metadata or pages of the
+/// staging buffer.
 const BEGUN_READ_BYTES: u64 = 8 << 20;
 const END_MAX: Duration = Duration::from_secs(300);
-/// The files are looked at so often, by the clock of the requests.
+/// Interval between scans of the segment files, checked after each request.
 const LOOK: Duration = Duration::from_millis(20);
-/// When nothing has changed for so long it is over.
+/// Compaction counts as finished when nothing has changed for this long.
 const QUIET: Duration = Duration::from_secs(2);
 
 pub fn measure(plan: &PartsPlan) {
@@ -38,25 +39,25 @@ pub fn measure(plan: &PartsPlan) {
     let configs = [
         ("cleanup.policy", "compact"),
         ("segment.bytes", segment_bytes.as_str()),
-        // Above which no log is: nothing is compacted before it is told.
+        // No log exceeds this ratio, so compaction starts only when the benchmark lowers it.
         ("min.cleanable.dirty.ratio", "1.0"),
     ];
     target.topic(COMPACTED, 1, &configs);
     target.topic(BESIDE, 1, &[]);
     let (phases, facts) = plan.as_client(|| {
         load(&target, plan.count(LOADED_BYTES));
-        // What is on its way to the segments gets there first.
+        // Wait for unflushed data to reach the segments.
         std::thread::sleep(Duration::from_secs(2));
         watch(plan, &mut target)
     });
-    println!("\n1 KiB, acks=all, closed loop, one connection, client spins");
+    println!("\n1 KiB, acks=all, closed loop, one connection, client busy-polls");
     let table = Table::new(&[
-        "the compaction",
+        "compaction",
         "requests",
         "us p50 / p99 / p99.9",
-        "longest, us",
+        "max, us",
     ]);
-    for (name, times) in ["not begun", "runs", "is over"].iter().zip(&phases) {
+    for (name, times) in ["before", "during", "after"].iter().zip(&phases) {
         table.row(&[
             (*name).to_owned(),
             times.len().to_string(),
@@ -68,7 +69,7 @@ pub fn measure(plan: &PartsPlan) {
 }
 
 fn load(target: &Target, bytes: usize) {
-    let mut line = Line::open(target.broker.addr).expect("it listens");
+    let mut line = Line::open(target.broker.addr).expect("the broker accepts the connection or request");
     let mut batches: Vec<Vec<u8>> = (0..BATCHES)
         .map(|seed| frames::keyed_batch(RECORDS, VALUE_BYTES, KEYS, seed))
         .map(|batch| frames::produce(COMPACTED, &[0], &batch))
@@ -76,14 +77,14 @@ fn load(target: &Target, bytes: usize) {
     let mut sent = 0;
     while sent < bytes {
         for frame in &mut batches {
-            line.send(frame).expect("it listens");
+            line.send(frame).expect("the broker accepts the connection or request");
             sent += frame.len();
-            answers::produced(&line.receive().expect("it answers"));
+            answers::produced(&line.receive().expect("the broker responds"));
         }
     }
 }
 
-/// The bytes of the files that compaction has made, and of all segments beside them.
+/// Returns the total size of the segments written by compaction, and of all segments.
 fn segments(data: &Path) -> (u64, u64) {
     let (mut made, mut all) = (0, 0);
     let mut pending = vec![data.to_owned()];
@@ -107,25 +108,25 @@ fn segments(data: &Path) -> (u64, u64) {
     (made, all)
 }
 
-/// Produces one by one until the compaction has begun, while it runs and when it is over.
+/// Triggers compaction and produces in a closed loop. Returns the latencies before, during and after it, and a summary.
 fn watch(plan: &PartsPlan, target: &mut Target) -> ([Times; 3], String) {
     let (data, id) = (target.data(), target.id());
-    let line = Line::open(target.broker.addr).expect("it listens");
+    let line = Line::open(target.broker.addr).expect("the broker accepts the connection or request");
     let mut line = line.spinning();
     let mut frame = frames::produce(BESIDE, &[0], &frames::batch(BESIDE_BYTES));
     let before = segments(&data).1;
     let now = [("min.cleanable.dirty.ratio", "0.0")];
-    target.control.alter(COMPACTED, &now).expect("it is told");
+    target.control.alter(COMPACTED, &now).expect("the topic configuration is updated");
     let read = || machine::disk_read_bytes(id);
     let mut phases = [Times::default(), Times::default(), Times::default()];
     let (start, mut phase, mut looked) = (Instant::now(), 0, Instant::now());
-    // Beside it the broker only writes: nearly all that it reads is the compaction's.
+    // The producer causes only writes, so nearly all of the broker's disk reads come from compaction.
     let (mut changed, mut began, mut last) = (start, start, (0, read()));
     let (mut cpu, mut took, mut rss_kib) = (0, Duration::ZERO, 0);
     loop {
         let at = Instant::now();
-        line.send(&mut frame).expect("it takes the request");
-        answers::produced(&line.receive().expect("it answers"));
+        line.send(&mut frame).expect("the request is sent");
+        answers::produced(&line.receive().expect("the broker responds"));
         phases[phase].record(ns(at.elapsed()));
         if looked.elapsed() < LOOK {
             continue;
@@ -138,7 +139,7 @@ fn watch(plan: &PartsPlan, target: &mut Target) -> ([Times; 3], String) {
                 (phase, began, changed, cpu) = (1, looked, looked, target.cpu_ns());
                 last = now;
             }
-            0 => assert!(start.elapsed() < BEGIN_MAX, "no compaction begins"),
+            0 => assert!(start.elapsed() < BEGIN_MAX, "timed out waiting for compaction to start"),
             1 => {
                 rss_kib = rss_kib.max(rss);
                 if now != last {
@@ -146,7 +147,7 @@ fn watch(plan: &PartsPlan, target: &mut Target) -> ([Times; 3], String) {
                 } else if changed.elapsed() > QUIET {
                     (phase, changed, cpu) = (2, looked, target.cpu_ns().saturating_sub(cpu));
                 }
-                assert!(began.elapsed() < END_MAX, "the compaction does not end");
+                assert!(began.elapsed() < END_MAX, "timed out waiting for compaction to finish");
             }
             _ if changed.elapsed() > plan.lasting(5) => break,
             _ => {}
@@ -155,7 +156,7 @@ fn watch(plan: &PartsPlan, target: &mut Target) -> ([Times; 3], String) {
     let mib = |bytes: u64| bytes >> 20;
     let after = segments(&data);
     let facts = format!(
-        "{} MiB of segments became {} MiB in {:.1} s, {:.0} MiB/s; the broker's CPU time meanwhile, and for {} s after it, the producer's requests included: {:.1} s; its memory at most {} MiB",
+        "compacted {} MiB to {} MiB in {:.1} s ({:.0} MiB/s); broker CPU time until {} s after compaction, including produce requests: {:.1} s; peak RSS {} MiB",
         mib(before),
         mib(after.0),
         took.max(LOOK).as_secs_f64(),

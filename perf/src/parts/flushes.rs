@@ -1,5 +1,5 @@
-//! One commit serves every partition of a shard, and costs one flush whatever their number: those that the
-//! disk's device counts, for everybody on the machine.
+//! Measures device flushes per produce request as the partition count grows. One WAL batch serves all partitions of a
+//! shard, so it should cost one flush. The device's counter includes other processes' flushes.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -21,12 +21,12 @@ pub fn measure(plan: &PartsPlan) {
     let rounds = plan.count(ROUNDS);
     println!("\n{rounds} produce requests, one 1 KiB batch to every partition, acks=all");
     let table = Table::new(&[
-        "partitions in a request",
+        "partitions per request",
         "device flushes/request",
         "us p50",
         "us/partition",
     ]);
-    // What the device does for everybody else in as much time.
+    // Measure the background flush rate of other processes.
     let idle = (flushes(), Instant::now());
     std::thread::sleep(Duration::from_secs(2));
     let others = rate(idle.0, flushes(), idle.1.elapsed());
@@ -37,13 +37,13 @@ pub fn measure(plan: &PartsPlan) {
         let mut frame = frames::produce(&topic, &indexes, &frames::batch(1024));
         let before = (flushes(), Instant::now());
         let times = plan.as_client(|| {
-            let line = Line::open(target.broker.addr).expect("it listens");
+            let line = Line::open(target.broker.addr).expect("the broker accepts the connection or request");
             let mut line = line.spinning();
             let mut times = Times::default();
             for _ in 0..rounds {
                 let began = Instant::now();
-                line.send(&mut frame).expect("it listens");
-                answers::produced(&line.receive().expect("it answers"));
+                line.send(&mut frame).expect("the broker accepts the connection or request");
+                answers::produced(&line.receive().expect("the broker responds"));
                 times.record(ns(began.elapsed()));
             }
             times
@@ -59,7 +59,7 @@ pub fn measure(plan: &PartsPlan) {
         ]);
     }
     println!(
-        "\n(the device flushed {} times a second before, for others)",
+        "\n(background rate before the benchmark: {} device flushes/s)",
         number(others)
     );
 }
@@ -71,7 +71,7 @@ fn rate(before: Option<u64>, after: Option<u64>, took: Duration) -> f64 {
     (after - before) as f64 / took.as_secs_f64()
 }
 
-/// Flushes that the block device has carried out, for everybody.
+/// Returns the number of flushes that the block device has completed, for all processes.
 fn device_flushes(device: &str) -> Option<u64> {
     let stat = fs::read_to_string(format!("/sys/block/{device}/stat")).ok()?;
     stat.split_whitespace().nth(15)?.parse().ok()

@@ -1,4 +1,4 @@
-//! The few requests that these measurements need: Produce 7 and Fetch 11.
+//! Produce v7 and Fetch v11 requests for the component benchmarks.
 
 use tailwater_client::Frame;
 use tailwater_record::{BatchBuilder, NewRecord};
@@ -6,13 +6,12 @@ use tailwater_record::{BatchBuilder, NewRecord};
 use crate::clock::unix_ms;
 use crate::frames::{FETCH, Noise, PRODUCE};
 
-/// A request up to its body.
+/// Starts a request frame by writing its header.
 pub fn request(api_key: i16, version: i16) -> Frame {
     Frame::request(api_key, version, "tailwater-perf")
 }
 
-/// A batch of records with keys and values of a generator begun at `seed`; the keys are `key-` and a
-/// number below `keys`.
+/// Builds a batch of random records from `seed`. Each key is `key-` followed by a number below `keys`.
 pub fn keyed_batch(records: usize, value_bytes: usize, keys: u64, seed: u64) -> Vec<u8> {
     let mut noise = Noise::new(seed);
     let mut builder = BatchBuilder::new();
@@ -28,7 +27,7 @@ pub fn keyed_batch(records: usize, value_bytes: usize, keys: u64, seed: u64) -> 
     builder.build().to_vec()
 }
 
-/// A batch of one record that does not compress.
+/// Builds a batch with one incompressible record.
 pub fn batch(value_bytes: usize) -> Vec<u8> {
     let record = NewRecord {
         timestamp: unix_ms(),
@@ -38,7 +37,7 @@ pub fn batch(value_bytes: usize) -> Vec<u8> {
     BatchBuilder::new().record(record).build().to_vec()
 }
 
-/// The same batch to each of `partitions`, to be stored before it is acknowledged.
+/// Encodes an acks=all request that sends the same batch to each of `partitions`.
 pub fn produce(topic: &str, partitions: &[i32], batch: &[u8]) -> Vec<u8> {
     let frame = request(PRODUCE.0, PRODUCE.1).i16(-1).i16(-1).i32(30_000);
     let frame = frame.count(1).text(topic).count(partitions.len());
@@ -46,7 +45,7 @@ pub fn produce(topic: &str, partitions: &[i32], batch: &[u8]) -> Vec<u8> {
     partitions.iter().fold(frame, one).end()
 }
 
-/// One partition from its begin, outside any session.
+/// Encodes a sessionless fetch of one partition from offset 0.
 pub fn fetch(topic: &str, partition: i32, wait_ms: i32) -> Vec<u8> {
     const BYTES_MAX: i32 = 1 << 20;
     let frame = request(FETCH.0, FETCH.1).i32(-1).i32(wait_ms).i32(1);

@@ -1,5 +1,5 @@
-//! What members of groups say and are told: JoinGroup 5, SyncGroup 3, Heartbeat 3, LeaveGroup 3,
-//! ConsumerGroupHeartbeat 1, FindCoordinator 1, OffsetCommit 5, OffsetFetch 5.
+//! Encoders and parsers for the group APIs: JoinGroup v5, SyncGroup v3, Heartbeat v3, LeaveGroup v3,
+//! ConsumerGroupHeartbeat v1, FindCoordinator v1, OffsetCommit v5 and OffsetFetch v5.
 
 use tailwater_client::Frame;
 
@@ -12,12 +12,12 @@ pub fn find_coordinator(group: &str) -> Vec<u8> {
     request(10, 1).text(group).i8(0).end()
 }
 
-/// The error of a FindCoordinator answer.
+/// Returns the error code of a FindCoordinator response.
 pub fn found(frame: &[u8]) -> i16 {
     Answer::new(frame).skip(4).i16()
 }
 
-/// A consumer that wants one topic.
+/// Encodes a JoinGroup request for a consumer that subscribes to one topic.
 pub fn join(group: &str, member: &str, topic: &str) -> Vec<u8> {
     let wants = Frame::bare().i16(0).count(1).text(topic).i32(-1).end();
     request(11, 5)
@@ -33,12 +33,12 @@ pub fn join(group: &str, member: &str, topic: &str) -> Vec<u8> {
         .end()
 }
 
-/// What a JoinGroup answer says.
+/// A parsed JoinGroup response.
 pub struct Joined {
     pub error: i16,
     pub generation: i32,
     pub member: String,
-    /// Everybody, for the leader alone.
+    /// The ids of all members. Empty except in the leader's response.
     pub members: Vec<String>,
 }
 
@@ -62,7 +62,8 @@ pub fn joined(frame: &[u8]) -> Joined {
     }
 }
 
-/// Partition `n` of the topic to member `n`, and on from the first again; from the leader alone.
+/// Encodes a SyncGroup request. The leader's request assigns the partitions round-robin; the others carry no
+/// assignments.
 pub fn sync(
     group: &str,
     joined: &Joined,
@@ -84,7 +85,7 @@ pub fn sync(
     joined.members.iter().enumerate().fold(frame, one).end()
 }
 
-/// The error of a SyncGroup answer, and how many partitions it gives.
+/// Returns the error code of a SyncGroup response and the number of assigned partitions.
 pub fn synced(frame: &[u8]) -> (i16, usize) {
     let mut answer = Answer::new(frame).skip(4);
     let error = answer.i16();
@@ -113,7 +114,7 @@ pub fn heartbeat(group: &str, generation: i32, member: &str) -> Vec<u8> {
         .end()
 }
 
-/// The error of an answer to Heartbeat or LeaveGroup.
+/// Returns the error code of a Heartbeat or LeaveGroup response.
 pub fn beaten(frame: &[u8]) -> i16 {
     Answer::new(frame).skip(4).i16()
 }
@@ -127,10 +128,10 @@ pub fn leave(group: &str, member: &str) -> Vec<u8> {
         .end()
 }
 
-/// What a member of the new protocol owns: partitions of the one topic.
+/// The partitions that a KIP-848 member owns in its single topic.
 pub type Owned = Vec<i32>;
 
-/// One heartbeat of the new protocol. At epoch 0 and after a change it says everything.
+/// Encodes a ConsumerGroupHeartbeat request. Pass `full` at epoch 0 and after an assignment change, to send all fields.
 pub fn consumer_heartbeat(
     group: &str,
     member: &str,
@@ -168,11 +169,11 @@ pub fn consumer_heartbeat(
         .end()
 }
 
-/// What is answered to it.
+/// A parsed ConsumerGroupHeartbeat response.
 pub struct Beaten {
     pub error: i16,
     pub epoch: i32,
-    /// None: as before.
+    /// The assigned partitions and their topic id, or `None` if unchanged.
     pub assigned: Option<(Owned, Option<[u8; 16]>)>,
 }
 
@@ -202,7 +203,7 @@ pub fn consumer_beaten(frame: &[u8]) -> Beaten {
     }
 }
 
-/// OffsetCommit 5 of who is in no group: one offset for each partition of a topic.
+/// Encodes an OffsetCommit request from a non-member, with one offset for each partition of a topic.
 pub fn commit(group: &str, topic: &str, partitions: usize, offset: i64) -> Vec<u8> {
     let frame = request(8, 5)
         .text(group)
@@ -215,7 +216,7 @@ pub fn commit(group: &str, topic: &str, partitions: usize, offset: i64) -> Vec<u
     (0..partitions).fold(frame, one).end()
 }
 
-/// The worst error of an OffsetCommit answer.
+/// Returns the highest error code in an OffsetCommit response.
 pub fn committed(frame: &[u8]) -> i16 {
     let mut answer = Answer::new(frame).skip(4);
     let mut worst = 0;
@@ -229,13 +230,13 @@ pub fn committed(frame: &[u8]) -> i16 {
     worst
 }
 
-/// OffsetFetch 5 of one partition.
+/// Encodes an OffsetFetch request for one partition.
 pub fn fetch(group: &str, topic: &str, partition: usize) -> Vec<u8> {
     let frame = request(9, 5).text(group).count(1).text(topic);
     frame.count(1).count(partition).end()
 }
 
-/// The error of an OffsetFetch answer, and the one offset in it.
+/// Returns the error code and the single offset of an OffsetFetch response.
 pub fn fetched(frame: &[u8]) -> (i16, i64) {
     let mut answer = Answer::new(frame).skip(4);
     let mut found = (0, -1);

@@ -1,5 +1,5 @@
-//! Groups in number and in size, in both protocols, beside a real Kafka in the same run: how long
-//! they take to form and to rebalance, what their heartbeats cost, what they keep in memory.
+//! Benchmarks many small groups and one large group, with the classic and KIP-848 protocols, on Tailwater and on Kafka.
+//! Measures the time to form and rebalance, heartbeat cost and memory use.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -13,22 +13,23 @@ use crate::control::{Control, NewTopic};
 use crate::machine;
 use crate::peers::Peer;
 
-/// Groups of one member, or members of one group; also the partitions of the one group's topic.
+/// Number of single-member groups, or of members in the large group. Also the partition count of the large group's
+/// topic.
 const MEMBERS: usize = 1000;
 const INTERVAL: Duration = Duration::from_secs(1);
 const SETTLE: Duration = Duration::from_secs(1);
 const COORDINATOR_MAX: Duration = Duration::from_secs(60);
 
-/// A broker under measurement.
+/// A broker under test.
 struct Side {
     addr: SocketAddr,
     pid: u32,
 }
 
-/// What was measured of one side: a name and a value a line, in the same order for both.
+/// The named results of one broker. Both brokers have the same names in the same order.
 type Figures = Vec<(String, Option<f64>)>;
 
-/// Both sides, one after the other.
+/// Benchmarks Kafka, then Tailwater, and prints the comparison.
 pub fn measure(plan: &PartsPlan) {
     let scratch = plan.scratch();
     let kafka = {
@@ -37,7 +38,7 @@ pub fn measure(plan: &PartsPlan) {
             "group.consumer.heartbeat.interval.ms=1000",
         ];
         let kafka = Peer::kafka(scratch.path(), plan.broker_cpu, &configs);
-        let kafka = kafka.expect("a Kafka");
+        let kafka = kafka.expect("Kafka starts");
         let (addr, pid) = (kafka.addr, kafka.pid);
         plan.as_client(|| all(plan, &Side { addr, pid }))
     };
@@ -53,10 +54,10 @@ pub fn measure(plan: &PartsPlan) {
         let (addr, pid) = (target.broker.addr, target.id());
         plan.as_client(|| all(plan, &Side { addr, pid }))
     };
-    println!("\none shard, and Kafka, on core {}", plan.broker_cpu);
-    println!("every member beats once a second, so a rebalance takes a second to be known of");
+    println!("\nTailwater (one shard) and Kafka on core {}", plan.broker_cpu);
+    println!("members send one heartbeat per second, so they notice a rebalance within a second");
     let table = Table::new(&["", "Tailwater", "Kafka", "ratio"]);
-    let cell = |value: Option<f64>| value.map_or("did not end".to_owned(), number);
+    let cell = |value: Option<f64>| value.map_or("timed out".to_owned(), number);
     for ((name, ours), (_, kafka)) in ours.into_iter().zip(kafka) {
         let ratio = ours.zip(kafka).map(|(ours, kafka)| ours / kafka);
         let ratio = ratio.map_or(String::new(), |ratio| format!("{ratio:.2}"));
@@ -67,14 +68,14 @@ pub fn measure(plan: &PartsPlan) {
 fn all(plan: &PartsPlan, side: &Side) -> Figures {
     await_coordinator(side.addr);
     let mut figures = Figures::new();
-    for (name, protocol) in [("classic", Protocol::Classic), ("new", Protocol::Consumer)] {
+    for (name, protocol) in [("classic", Protocol::Classic), ("consumer", Protocol::Consumer)] {
         many_groups(plan, side, name, protocol, &mut figures);
         one_group(plan, side, name, protocol, &mut figures);
     }
     figures
 }
 
-/// So many groups of one member.
+/// Benchmarks `MEMBERS` groups with one member each.
 fn many_groups(
     plan: &PartsPlan,
     side: &Side,
@@ -94,10 +95,10 @@ fn many_groups(
     let label = format!("{name}: {count} groups of one");
     figures.push((format!("{label}, formed, ms"), formed.map(ms)));
     beats(plan, side, &mut swarm, &label, figures);
-    figures.push((format!("{label}, MiB more"), mib_since(side, before)));
+    figures.push((format!("{label}, RSS growth, MiB"), mib_since(side, before)));
 }
 
-/// One group of so many members on as many partitions.
+/// Benchmarks one group with `MEMBERS` members and as many partitions.
 fn one_group(plan: &PartsPlan, side: &Side, name: &str, protocol: Protocol, figures: &mut Figures) {
     let count = plan.count(MEMBERS);
     let topic = make_topic(side.addr, &format!("one-{name}"), count);
@@ -115,18 +116,18 @@ fn one_group(plan: &PartsPlan, side: &Side, name: &str, protocol: Protocol, figu
     rebalance("formed", swarm.settle(began, count, true));
     let (cpu, began) = (cpu(side), Instant::now());
     swarm.leave();
-    rebalance("after one has left", swarm.settle(began, count, true));
+    rebalance("rebalance after a leave", swarm.settle(began, count, true));
     swarm.add(&group);
     let began = Instant::now();
-    rebalance("after one has joined", swarm.settle(began, count, true));
+    rebalance("rebalance after a join", swarm.settle(began, count, true));
     let spent = self::cpu(side) - cpu;
     let name = format!("{label}, CPU of both rebalances, ms");
     figures.push((name, Some(ms(spent))));
     beats(plan, side, &mut swarm, &label, figures);
-    figures.push((format!("{label}, MiB more"), mib_since(side, before)));
+    figures.push((format!("{label}, RSS growth, MiB"), mib_since(side, before)));
 }
 
-/// What heartbeats take and cost while nothing else happens.
+/// Measures heartbeat latency and CPU cost while all groups are stable.
 fn beats(plan: &PartsPlan, side: &Side, swarm: &mut Swarm, label: &str, figures: &mut Figures) {
     swarm.beat(SETTLE);
     let before = cpu(side);
@@ -136,7 +137,7 @@ fn beats(plan: &PartsPlan, side: &Side, swarm: &mut Swarm, label: &str, figures:
     for (name, value) in [
         ("heartbeat p50, us", times.us(0.5)),
         ("heartbeat p99, us", times.us(0.99)),
-        ("CPU a heartbeat, us", each),
+        ("CPU per heartbeat, us", each),
     ] {
         figures.push((format!("{label}, {name}"), Some(value)));
     }
@@ -166,20 +167,20 @@ pub fn make_topic(addr: SocketAddr, name: &str, partitions: usize) -> String {
         configs: &[],
     };
     let made = Control::open(addr).and_then(|mut control| control.create(&topic));
-    made.expect("a topic");
+    made.expect("the topic is created");
     name
 }
 
-/// The first who asks for a coordinator has the offsets' topic made.
+/// Waits until FindCoordinator succeeds. The first such request makes the broker create the offsets topic.
 pub fn await_coordinator(addr: SocketAddr) {
     let began = Instant::now();
-    let mut line = Line::open(addr).expect("it listens");
+    let mut line = Line::open(addr).expect("the broker accepts the connection or request");
     loop {
         let frame = group_frames::find_coordinator("classic-0");
-        if group_frames::found(&line.call(frame).expect("it answers")) == 0 {
+        if group_frames::found(&line.call(frame).expect("the broker responds")) == 0 {
             return;
         }
-        assert!(began.elapsed() < COORDINATOR_MAX, "there is no coordinator");
+        assert!(began.elapsed() < COORDINATOR_MAX, "timed out waiting for the group coordinator");
         std::thread::sleep(Duration::from_millis(50));
     }
 }

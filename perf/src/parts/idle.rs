@@ -1,5 +1,4 @@
-//! What a broker costs that has nothing to do: processor with fetches parked on it, memory with
-//! and without partitions.
+//! Measures an idle broker: CPU use with long-polling fetches, and memory use with and without partitions.
 
 use std::fs;
 use std::time::Duration;
@@ -17,13 +16,13 @@ const SETTLE: Duration = Duration::from_secs(3);
 
 const TWO_SHARDS: [(&str, &str); 1] = [("--shards", "2")];
 
-/// Processor with nobody there, with idle connections, with parked fetches.
+/// Measures CPU use with no connections, with idle connections and with long-polling fetches.
 pub fn measure(plan: &PartsPlan) {
     let lasting = plan.lasting(10);
     let mut target = Target::start(plan, &TWO_SHARDS);
     target.topic("idle", PARTITIONS, &[]);
     println!("\ntwo shards, park mode, over {} s each", lasting.as_secs());
-    let table = Table::new(&["", "% of a core", "switches/s", "goal %"]);
+    let table = Table::new(&["", "% of a core", "context switches/s", "goal %"]);
     let row = |name: &str, goal: &str| {
         std::thread::sleep(SETTLE);
         let (cpu, switches) = (target.cpu_ns(), switches(target.id()));
@@ -38,25 +37,25 @@ pub fn measure(plan: &PartsPlan) {
             goal.into(),
         ]);
     };
-    row("nobody connected", "");
-    let open = |_| Line::open(target.broker.addr).expect("it listens");
+    row("no connections", "");
+    let open = |_| Line::open(target.broker.addr).expect("the broker accepts the connection or request");
     let mut connections: Vec<Line> = (0..FETCHES).map(open).collect();
     row(&format!("{FETCHES} idle connections"), "");
     for (index, connection) in connections.iter_mut().enumerate() {
-        let partition = i32::try_from(index).expect("a thousand") % PARTITIONS;
+        let partition = i32::try_from(index).expect("index fits in i32") % PARTITIONS;
         let mut frame = frames::fetch("idle", partition, 120_000);
-        connection.send(&mut frame).expect("it listens");
+        connection.send(&mut frame).expect("the broker accepts the connection or request");
     }
-    row(&format!("{FETCHES} parked fetches"), "1");
-    // They were parked, and a record wakes those of its partition.
-    let mut producer = Line::open(target.broker.addr).expect("it listens");
+    row(&format!("{FETCHES} long-polling fetches"), "1");
+    // Check that the fetches were really waiting: a new record must complete those on its partition.
+    let mut producer = Line::open(target.broker.addr).expect("the broker accepts the connection or request");
     let frame = frames::produce("idle", &[0], &frames::batch(RECORD_BYTES));
-    answers::produced(&producer.call(frame).expect("it answers"));
-    let woken = connections[0].receive().expect("it is woken");
-    assert!(woken.len() > RECORD_BYTES, "it was woken by a record");
+    answers::produced(&producer.call(frame).expect("the broker responds"));
+    let woken = connections[0].receive().expect("the waiting fetch completes");
+    assert!(woken.len() > RECORD_BYTES, "the fetch response must contain the record");
 }
 
-/// Switches of all its threads, voluntary and not.
+/// Returns the voluntary and involuntary context switches of all threads of a process.
 fn switches(pid: u32) -> u64 {
     let tasks = fs::read_dir(format!("/proc/{pid}/task")).into_iter();
     let of = |task: fs::DirEntry| {
@@ -68,7 +67,7 @@ fn switches(pid: u32) -> u64 {
     tasks.flatten().flatten().map(of).sum()
 }
 
-/// Resident memory: idle, and for each partition.
+/// Measures resident memory when idle and per partition.
 pub fn memory(plan: &PartsPlan) {
     let mut target = Target::start(plan, &TWO_SHARDS);
     std::thread::sleep(SETTLE);
@@ -77,7 +76,7 @@ pub fn memory(plan: &PartsPlan) {
     let table = Table::new(&[
         "",
         "resident",
-        "of it private",
+        "anonymous",
         "locked",
         "pinned",
         "open files",
@@ -107,20 +106,20 @@ pub fn memory(plan: &PartsPlan) {
         target.topic(name, *partitions, &[]);
     }
     std::thread::sleep(SETTLE);
-    let empty = row("10,000 partitions made", "");
+    let empty = row("10,000 empty partitions", "");
     start::fill(target.broker.addr, &topics);
     std::thread::sleep(SETTLE);
-    let filled = row("a record in each", "");
+    let filled = row("one record per partition", "");
     let (data, _scratch) = (target.data(), target.scratch);
     target.broker.stop_cleanly();
     let again = options(&data, &TWO_SHARDS).start();
     std::thread::sleep(SETTLE);
     let restarted = again.resident_bytes() >> 10;
     println!(
-        "\nafter a restart with them: {} KiB resident",
+        "\nafter a restart with these partitions: {} KiB resident",
         number(restarted as f64)
     );
-    let table = Table::new(&["KiB for each of 10,000 partitions", "", "goal"]);
+    let table = Table::new(&["KiB per partition (of 10,000)", "", "goal"]);
     for (name, kib) in [
         ("empty", empty),
         ("with a record", filled),

@@ -1,4 +1,4 @@
-//! A connection whose answers are waited for.
+//! A connection that blocks until each response arrives.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -14,7 +14,7 @@ const ANSWER_MAX: Duration = Duration::from_secs(60);
 pub struct Line {
     pub connection: Connection,
     correlation: i32,
-    /// Looks again and again instead of sleeping: the figure is the broker's alone.
+    /// Busy-polls instead of sleeping, so that client wakeup time is not part of the measurement.
     spins: bool,
 }
 
@@ -32,7 +32,7 @@ impl Line {
         self
     }
 
-    /// Sends a frame under a correlation id of its own.
+    /// Sends a frame with the next correlation id.
     pub fn send(&mut self, frame: &mut [u8]) -> anyhow::Result<()> {
         self.correlation = self.correlation.wrapping_add(1);
         let id = self.correlation.to_be_bytes();
@@ -48,7 +48,7 @@ impl Line {
         Ok(())
     }
 
-    /// The next answer, correlation id first.
+    /// Waits for the next response and returns it, starting with the correlation id.
     pub fn receive(&mut self) -> anyhow::Result<Vec<u8>> {
         loop {
             if let Some(answer) = self.connection.take() {
@@ -60,7 +60,7 @@ impl Line {
         }
     }
 
-    /// Sends and waits.
+    /// Sends a request and waits for its response.
     pub fn call(&mut self, mut frame: Vec<u8>) -> anyhow::Result<Vec<u8>> {
         self.send(&mut frame)?;
         self.receive()
@@ -71,7 +71,7 @@ impl Line {
         let at_most = Timespec::try_from(ANSWER_MAX)?;
         ensure!(
             poll(&mut sockets, Some(&at_most))? > 0,
-            "no answer in a minute"
+            "timed out after 60 s waiting for the broker"
         );
         Ok(())
     }

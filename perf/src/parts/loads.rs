@@ -1,5 +1,5 @@
-//! How long coordinators take to be there again: from exec until the groups of all of them are
-//! served, after a clean stop and after kill -9, with many commits behind them.
+//! Measures group coordinator load time: from exec until every coordinator serves its groups. Runs after a clean
+//! shutdown and after kill -9, with a long history of offset commits.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -15,31 +15,31 @@ use crate::machine;
 use crate::times::Times;
 
 const GROUPS: usize = 1000;
-/// Each group has an offset of each.
+/// Every group commits an offset for each of these partitions.
 const PARTITIONS: usize = 100;
-/// How often every offset is committed.
+/// Number of times that every offset is committed.
 const ROUNDS: i64 = 10;
 const CONNECTIONS: usize = 16;
 const STARTS: usize = 5;
 const LOAD_MAX: Duration = Duration::from_secs(120);
-/// As [`groups::make_topic`] names it.
+/// The topic name that [`groups::make_topic`] produces.
 const TOPIC: &str = "parts-loads";
 
-/// With the groups on as many coordinators as there are by default, and on one.
+/// Runs the benchmark with the default number of coordinator partitions, and with one.
 pub fn measure(plan: &PartsPlan) {
     let count = plan.count(GROUPS);
     let distinct = count * PARTITIONS;
     println!(
-        "\n{} offsets committed in {} requests, {distinct} distinct, of {count} groups; two shards, {STARTS} starts",
+        "\n{} offsets committed in {} requests, {distinct} distinct, of {count} groups; two shards, {STARTS} restarts",
         distinct as i64 * ROUNDS,
         count as i64 * ROUNDS,
     );
     let table = Table::new(&[
         "coordinators",
         "after",
-        "it listens, ms",
+        "listening, ms",
         "all groups served, ms, median",
-        "worst",
+        "max",
         "CPU until then, ms",
         "snapshots, MiB",
     ]);
@@ -51,7 +51,7 @@ pub fn measure(plan: &PartsPlan) {
         let broker = options.start();
         let names: Vec<String> = (0..count).map(|at| format!("load-{at}")).collect();
         commit(broker.addr, &names);
-        // One group of each coordinator tells when that is there.
+        // Querying one group per coordinator shows when that coordinator has loaded.
         let asked: BTreeMap<i32, &String> = names
             .iter()
             .map(|name| (coordinator(name, coordinators), name))
@@ -93,59 +93,59 @@ fn end(broker: Broker, clean: bool) {
     }
 }
 
-/// Every group commits all its offsets, round by round.
+/// Commits all offsets of every group, `ROUNDS` times.
 fn commit(addr: SocketAddr, names: &[String]) {
     let mut lines: Vec<Line> = (0..CONNECTIONS)
-        .map(|_| Line::open(addr).expect("it listens"))
+        .map(|_| Line::open(addr).expect("the broker accepts the connection or request"))
         .collect();
     let topic = groups::make_topic(addr, "loads", PARTITIONS);
     groups::await_coordinator(addr);
-    // The coordinators load, of nothing, at their first start.
+    // Coordinators also go through loading on first startup, although they have no state yet.
     await_all(addr, &names.iter().collect::<Vec<_>>());
     for round in 1..=ROUNDS {
         for some in names.chunks(CONNECTIONS) {
             for (name, line) in some.iter().zip(&mut lines) {
                 let mut frame = group_frames::commit(name, &topic, PARTITIONS, round);
-                line.send(&mut frame).expect("it listens");
+                line.send(&mut frame).expect("the broker accepts the connection or request");
             }
             for line in lines.iter_mut().take(some.len()) {
-                let answer = line.receive().expect("it answers");
-                assert_eq!(group_frames::committed(&answer), 0, "it takes commits");
+                let answer = line.receive().expect("the broker responds");
+                assert_eq!(group_frames::committed(&answer), 0, "offset commit failed");
             }
         }
     }
 }
 
-/// Waits until these groups' offsets can be asked for.
+/// Waits until OffsetFetch succeeds for each of these groups.
 fn await_all(addr: SocketAddr, names: &[&String]) {
     let began = Instant::now();
-    let mut line = Line::open(addr).expect("it listens");
+    let mut line = Line::open(addr).expect("the broker accepts the connection or request");
     for name in names {
         loop {
             let frame = group_frames::fetch(name, TOPIC, 0);
-            let answer = line.call(frame).expect("it answers");
+            let answer = line.call(frame).expect("the broker responds");
             if group_frames::fetched(&answer).0 == 0 {
                 break;
             }
-            assert!(began.elapsed() < LOAD_MAX, "{name} is not served");
+            assert!(began.elapsed() < LOAD_MAX, "timed out waiting for group {name} to load");
             std::thread::sleep(Duration::from_micros(500));
         }
     }
 }
 
-/// What was committed last is what is told.
+/// Asserts that the broker returns the last committed offsets.
 fn check(addr: SocketAddr, names: &[String]) {
-    let mut line = Line::open(addr).expect("it listens");
+    let mut line = Line::open(addr).expect("the broker accepts the connection or request");
     for name in names {
         for partition in [0, PARTITIONS - 1] {
             let frame = group_frames::fetch(name, TOPIC, partition);
-            let answer = line.call(frame).expect("it answers");
+            let answer = line.call(frame).expect("the broker responds");
             assert_eq!(group_frames::fetched(&answer), (0, ROUNDS), "{name}");
         }
     }
 }
 
-/// The coordinator of a group: Java's hash of its id.
+/// Returns a group's coordinator partition, from Java's `hashCode` of the group id.
 fn coordinator(group: &str, coordinators: i32) -> i32 {
     let hash = group.bytes().fold(0_i32, |hash, byte| {
         hash.wrapping_mul(31).wrapping_add(i32::from(byte))
@@ -153,7 +153,7 @@ fn coordinator(group: &str, coordinators: i32) -> i32 {
     (hash & i32::MAX) % coordinators
 }
 
-/// Bytes of all snapshots of groups.
+/// Returns the total size of all coordinator snapshots in `dir`.
 fn snapshots(dir: &Path) -> u64 {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     entries

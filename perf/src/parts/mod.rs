@@ -1,10 +1,10 @@
-//! What the suites do not load: a broker that idles, starts, compacts, coordinates transactions or thousands of
-//! groups, or takes a request for many partitions. Each part starts brokers of its own and prints a table in
-//! Markdown. Nothing here asserts a time; a broker that answers wrongly ends the measurement.
+//! Component benchmarks that the suites do not cover: idle cost, startup, compaction, transactions, thousands of
+//! groups, and requests with many partitions. Each starts its own brokers and prints a Markdown table. Timings are
+//! never asserted, but an incorrect response aborts the benchmark.
 #![allow(
     missing_docs,
     unreachable_pub,
-    reason = "one measurement each, which nothing else calls"
+    reason = "standalone benchmarks that no other code calls"
 )]
 
 mod answers;
@@ -31,15 +31,15 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 
 use crate::machine::{self, Machine};
 
-/// Where and how to measure.
+/// Options of a `parts` run.
 pub struct PartsPlan {
-    /// On the file system that is measured.
+    /// Working directory, on the file system to measure.
     pub dir: PathBuf,
     pub broker_cpu: usize,
     pub client_cpu: usize,
-    /// A tenth of the time, to see that everything works.
+    /// Runs at a tenth of the size and duration, as a smoke test.
     pub quick: bool,
-    /// Nothing: all.
+    /// Benchmarks to run. Empty means all.
     pub names: Vec<String>,
 }
 
@@ -57,12 +57,12 @@ const PARTS: &[(&str, Part)] = &[
     ("loads", loads::measure),
 ];
 
-/// Measures the parts that the plan names, one after the other.
+/// Runs the selected benchmarks in sequence.
 pub fn run(plan: &PartsPlan) -> anyhow::Result<()> {
     let known = |name: &String| PARTS.iter().any(|(known, _)| known == name);
     if let Some(name) = plan.names.iter().find(|name| !known(name)) {
         let names: Vec<&str> = PARTS.iter().map(|(name, _)| *name).collect();
-        anyhow::bail!("no part is called {name}; there are {}", names.join(", "));
+        anyhow::bail!("unknown benchmark {name}; expected one of: {}", names.join(", "));
     }
     let binary = tailwater_kit::binary();
     ensure!(
@@ -71,7 +71,7 @@ pub fn run(plan: &PartsPlan) -> anyhow::Result<()> {
         binary.display()
     );
     std::fs::create_dir_all(&plan.dir)?;
-    // A thousand connections need as many files.
+    // A thousand connections need as many file descriptors.
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
     setrlimit(Resource::Nofile, limit)?;
@@ -80,13 +80,13 @@ pub fn run(plan: &PartsPlan) -> anyhow::Result<()> {
     for (name, measure) in PARTS.iter().filter(|(name, _)| chosen(name)) {
         println!("\n## {name}");
         measure(plan);
-        println!("\n(load {} at its end)", machine::load());
+        println!("\n(load average afterwards: {})", machine::load());
     }
     Ok(())
 }
 
 impl PartsPlan {
-    /// So many, or a tenth of it.
+    /// Returns `count`, or a tenth of it in quick mode.
     fn count(&self, count: usize) -> usize {
         if self.quick {
             count.div_ceil(10)
@@ -99,9 +99,9 @@ impl PartsPlan {
         Duration::from_secs(seconds) / if self.quick { 10 } else { 1 }
     }
 
-    /// Runs a client on its core.
+    /// Runs `client` on the client's core.
     fn as_client<T: Send>(&self, client: impl FnOnce() -> T + Send) -> T {
-        machine::on_cpu(self.client_cpu, || Ok(client())).expect("a core that may be used")
+        machine::on_cpu(self.client_cpu, || Ok(client())).expect("the client CPU is available")
     }
 
     fn scratch(&self) -> tempfile::TempDir {
@@ -113,7 +113,7 @@ fn ns(took: Duration) -> u64 {
     u64::try_from(took.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// How a broker is started: what a user gets who sets nothing but `flags`.
+/// Returns broker options with the default configuration plus `flags`.
 fn options(dir: &Path, flags: &[(&str, &str)]) -> tailwater_kit::Options {
     let plain = tailwater_kit::Options::plain(dir);
     flags

@@ -1,4 +1,4 @@
-//! How long a start takes: from exec to the first answered request.
+//! Measures startup time, from exec to the first response.
 
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
@@ -16,7 +16,7 @@ use crate::times::Times;
 
 const STARTS: usize = 21;
 const RESTARTS: usize = 5;
-/// In topics of a thousand.
+/// Number of topics, each with `PARTITIONS` partitions.
 const TOPICS: usize = 10;
 const PARTITIONS: i32 = 1000;
 const STARTED: Duration = Duration::from_millis(50);
@@ -24,14 +24,14 @@ const START_MAX: Duration = Duration::from_secs(60);
 
 const TWO_SHARDS: [(&str, &str); 1] = [("--shards", "2")];
 
-/// A process that answers, how long it took, and how long to its answer about a topic.
+/// A started broker process, with the times to its first response and to its first topic metadata.
 struct Started {
     child: Child,
     answered: Duration,
     described: Duration,
 }
 
-/// Starts a broker on `dir` and asks it again and again until it answers.
+/// Starts a broker on `dir` and polls it until it responds.
 fn start(dir: &Path, addr: SocketAddr, topic: Option<&str>) -> Started {
     let mut command = options(dir, &TWO_SHARDS).command(&addr.to_string());
     command.stdout(Stdio::null());
@@ -52,17 +52,17 @@ fn start(dir: &Path, addr: SocketAddr, topic: Option<&str>) -> Started {
                 described,
             };
         }
-        assert!(began.elapsed() < START_MAX, "it does not answer");
-        assert!(matches!(child.try_wait(), Ok(None)), "it has ended");
+        assert!(began.elapsed() < START_MAX, "timed out waiting for the broker");
+        assert!(matches!(child.try_wait(), Ok(None)), "the broker exited during startup");
         std::thread::sleep(Duration::from_micros(200));
     }
 }
 
-/// Ends it; the time that took.
+/// Sends `signal` to the broker and returns how long it took to exit.
 fn end(mut child: Child, signal: Signal) -> Duration {
     let asked = Instant::now();
-    kill_process(Pid::from_child(&child), signal).expect("it runs");
-    child.wait().expect("it ends");
+    kill_process(Pid::from_child(&child), signal).expect("the broker is running");
+    child.wait().expect("the process exits");
     asked.elapsed()
 }
 
@@ -71,7 +71,7 @@ fn free_addr() -> SocketAddr {
     listener.local_addr().expect("an address")
 }
 
-/// On an empty directory, and on one that was used for nothing.
+/// Measures startup on an empty directory, and on an initialized directory with no data.
 pub fn measure(plan: &PartsPlan) {
     let (addr, mut empty, mut again) = (free_addr(), Times::default(), Times::default());
     let mut stops = Times::default();
@@ -80,7 +80,7 @@ pub fn measure(plan: &PartsPlan) {
         let dir = scratch.path().join("data");
         let started = start(&dir, addr, None);
         empty.record(ns(started.answered));
-        // Who is told to stop before the start is over ends at once.
+        // Let startup finish first: a broker that is signalled during startup exits immediately.
         std::thread::sleep(STARTED);
         stops.record(ns(end(started.child, Signal::TERM)));
         let started = start(&dir, addr, None);
@@ -88,10 +88,10 @@ pub fn measure(plan: &PartsPlan) {
         end(started.child, Signal::KILL);
     }
     println!(
-        "\nexec to a client that is connected, two shards, {} starts",
+        "\nexec to first client connection, two shards, {} runs",
         empty.len()
     );
-    let table = Table::new(&["", "median ms", "worst ms", "goal ms"]);
+    let table = Table::new(&["", "median ms", "max ms", "goal ms"]);
     let row = |name: &str, times: &Times, goal: &str| {
         table.row(&[
             name.into(),
@@ -101,11 +101,11 @@ pub fn measure(plan: &PartsPlan) {
         ]);
     };
     row("on an empty directory", &empty, "50");
-    row("on the directory it left", &again, "");
-    row("SIGTERM to the end of the process", &stops, "1,000");
+    row("on an initialized directory", &again, "");
+    row("SIGTERM to exit", &stops, "1,000");
 }
 
-/// With 10,000 partitions, every one with a record in it.
+/// Measures restart time with 10,000 partitions that hold one record each.
 pub fn restart(plan: &PartsPlan) {
     let topics: Vec<(String, i32)> = (0..TOPICS)
         .map(|index| (format!("restart-{index}"), PARTITIONS))
@@ -117,17 +117,17 @@ pub fn restart(plan: &PartsPlan) {
     fill(target.broker.addr, &topics);
     let (dir, _scratch) = (target.data(), target.scratch);
     let (status, took) = target.broker.stop();
-    println!("\nfirst stop: {status}, {} ms", took.as_millis());
+    println!("\nfirst shutdown: {status}, {} ms", took.as_millis());
     let (addr, name) = (free_addr(), topics[0].0.as_str());
     println!(
-        "{} partitions, one record each: exec to an answer, {RESTARTS} times",
+        "{} partitions, one record each: exec to first response, {RESTARTS} times",
         TOPICS as i32 * PARTITIONS
     );
     let table = Table::new(&[
         "after",
         "connected, ms",
         "topic described, ms, median",
-        "worst",
+        "max",
         "goal ms",
     ]);
     for (how, signal) in [("SIGTERM", Signal::TERM), ("kill -9", Signal::KILL)] {
@@ -150,18 +150,18 @@ pub fn restart(plan: &PartsPlan) {
     }
 }
 
-/// Puts a record into each partition, a topic with each request.
+/// Produces one record to every partition, with one request per topic.
 pub fn fill(addr: SocketAddr, topics: &[(String, i32)]) {
-    let mut line = Line::open(addr).expect("it listens");
+    let mut line = Line::open(addr).expect("the broker accepts the connection or request");
     let batch = frames::batch(100);
     for (name, partitions) in topics {
         let indexes: Vec<i32> = (0..*partitions).collect();
         let answer = line.call(frames::produce(name, &indexes, &batch));
-        answers::produced(&answer.expect("it answers"));
+        answers::produced(&answer.expect("the broker responds"));
     }
 }
 
-/// A broker that answers takes records, too.
+/// Checks that a responding broker also accepts records.
 fn produce_one(addr: SocketAddr, topic: &str) {
     fill(addr, &[(topic.to_owned(), 1)]);
 }

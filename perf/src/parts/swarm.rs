@@ -1,5 +1,5 @@
-//! Members of groups, each with a connection of its own, driven from one thread: what a consumer
-//! says to its coordinator, and nothing else.
+//! Simulated group members, each with its own connection, driven from one thread. They send only coordinator requests
+//! and fetch no records.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -12,7 +12,7 @@ use super::group_frames as frames;
 use super::line::Line;
 use crate::times::Times;
 
-/// How long a rebalance may take before the measurement says that it did not come to an end.
+/// Time after which a rebalance is reported as timed out.
 const REBALANCE_MAX: Duration = Duration::from_secs(60);
 const RETRY: Duration = Duration::from_millis(50);
 const LOAD_IN_PROGRESS: i16 = 14;
@@ -39,20 +39,20 @@ struct Member {
     line: Line,
     group: String,
     id: String,
-    /// The generation, in the classic protocol.
+    /// The member epoch, or the generation in the classic protocol.
     epoch: i32,
     asked: Asked,
     sent: Instant,
-    /// When the next heartbeat is.
+    /// Time of the next heartbeat.
     due: Instant,
     partitions: usize,
-    /// In the new protocol: which, and their topic.
+    /// The owned partitions (KIP-848 only). `topic` is the id of their topic.
     owned: frames::Owned,
     topic: [u8; 16],
     stable: bool,
 }
 
-/// All members of a measurement.
+/// All simulated members of one benchmark.
 pub struct Swarm {
     addr: SocketAddr,
     protocol: Protocol,
@@ -65,7 +65,7 @@ pub struct Swarm {
 }
 
 impl Swarm {
-    /// Nobody yet; all that come want `topic`, which has so many partitions.
+    /// Creates an empty set. Members will subscribe to `topic`, given as name and partition count.
     pub fn new(
         addr: SocketAddr,
         protocol: Protocol,
@@ -84,9 +84,9 @@ impl Swarm {
         }
     }
 
-    /// Another member, connected, which joins with the next turn.
+    /// Connects a new member, which joins `group` on the next poll.
     pub fn add(&mut self, group: &str) {
-        let line = Line::open(self.addr).expect("it listens");
+        let line = Line::open(self.addr).expect("the broker accepts the connection or request");
         let number = self.made;
         self.made += 1;
         let data = epoll::EventData::new_u64(number);
@@ -113,13 +113,13 @@ impl Swarm {
         self.members.insert(number, member);
     }
 
-    /// The youngest member leaves.
+    /// Makes the most recently added member leave its group.
     pub fn leave(&mut self) {
         let number = *self.members.keys().next_back().expect("a member");
         while self.members[&number].asked != Asked::Nothing {
             self.turn();
         }
-        let member = self.members.get_mut(&number).expect("it is there");
+        let member = self.members.get_mut(&number).expect("the member exists");
         let frame = match self.protocol {
             Protocol::Classic => frames::leave(&member.group, &member.id),
             Protocol::Consumer => frames::consumer_heartbeat(&member.group, &member.id, -1, None),
@@ -130,8 +130,9 @@ impl Swarm {
         }
     }
 
-    /// Until everybody has settled on a state in which `partitions` are owned; if it is `one` group,
-    /// at the same epoch, and nobody has two more than another. How long it took since `began`, unless it takes too long.
+    /// Runs until all members are stable and own `partitions` partitions in total. If they form `one` group, they must
+    /// also have the same epoch and assignments that differ in size by at most one. Returns the time since `began`, or
+    /// `None` on timeout.
     pub fn settle(&mut self, began: Instant, partitions: usize, one: bool) -> Option<Duration> {
         while began.elapsed() < REBALANCE_MAX {
             self.turn();
@@ -156,10 +157,10 @@ impl Swarm {
         owned == partitions && (!one || most - least <= 1)
     }
 
-    /// Nothing but heartbeats, evenly spread: how long each took.
+    /// Sends evenly spaced heartbeats for `lasting` and returns their latencies.
     pub fn beat(&mut self, lasting: Duration) -> Times {
         let began = Instant::now();
-        let count = u32::try_from(self.members.len()).expect("few");
+        let count = u32::try_from(self.members.len()).expect("the count fits the integer type");
         for (index, member) in (0_u32..).zip(self.members.values_mut()) {
             member.due = began + self.interval * index / count;
         }
@@ -170,7 +171,7 @@ impl Swarm {
         std::mem::take(&mut self.beats)
     }
 
-    /// Says whatever is due, and hears what has been answered.
+    /// Sends the requests that are due and processes the responses that have arrived.
     fn turn(&mut self) {
         let now = Instant::now();
         let due = |member: &Member| member.asked == Asked::Nothing && member.due <= now;
@@ -196,9 +197,9 @@ impl Swarm {
         }
     }
 
-    /// The next word of a member: a heartbeat if it is in its group, else that it wants to join.
+    /// Sends a member's next request: a heartbeat if it is in its group, otherwise a join.
     fn speak(&mut self, number: u64) {
-        let member = self.members.get_mut(&number).expect("it is there");
+        let member = self.members.get_mut(&number).expect("the member exists");
         let topic = self.topic.0.as_str();
         match (self.protocol, member.stable) {
             (Protocol::Classic, true) => {
@@ -223,7 +224,7 @@ impl Swarm {
         let Some(member) = self.members.get_mut(&number) else {
             return;
         };
-        if !member.line.connection.fill().expect("a member is answered") {
+        if !member.line.connection.fill().expect("the member's connection stays open") {
             return;
         }
         let asked = member.asked;
@@ -249,7 +250,7 @@ impl Swarm {
 
     fn joined(&mut self, number: u64, answer: &[u8]) {
         let joined = frames::joined(answer);
-        let member = self.members.get_mut(&number).expect("it is there");
+        let member = self.members.get_mut(&number).expect("the member exists");
         match joined.error {
             0 => {
                 (member.id, member.epoch) = (joined.member.clone(), joined.generation);
@@ -267,7 +268,7 @@ impl Swarm {
 
     fn synced(&mut self, number: u64, answer: &[u8]) {
         let (error, partitions) = frames::synced(answer);
-        let member = self.members.get_mut(&number).expect("it is there");
+        let member = self.members.get_mut(&number).expect("the member exists");
         if error == 0 {
             (member.partitions, member.stable) = (partitions, true);
             member.due = Instant::now() + self.interval;
@@ -277,7 +278,7 @@ impl Swarm {
     }
 
     fn beaten(&mut self, number: u64, answer: &[u8]) {
-        let member = self.members.get_mut(&number).expect("it is there");
+        let member = self.members.get_mut(&number).expect("the member exists");
         match frames::beaten(answer) {
             0 => member.due = member.sent + self.interval,
             error => {
@@ -289,7 +290,7 @@ impl Swarm {
 
     fn consumer_heard(&mut self, number: u64, answer: &[u8]) {
         let heard = frames::consumer_beaten(answer);
-        let member = self.members.get_mut(&number).expect("it is there");
+        let member = self.members.get_mut(&number).expect("the member exists");
         if heard.error != 0 {
             member.again(heard.error);
             return;
@@ -300,7 +301,7 @@ impl Swarm {
         if let Some((owned, topic)) = heard.assigned {
             member.topic = topic.unwrap_or(member.topic);
             if owned != member.owned {
-                // What it has now it says at once.
+                // Acknowledge the new assignment immediately.
                 (member.stable, member.due) = (false, Instant::now());
             }
             member.partitions = owned.len();
@@ -312,16 +313,16 @@ impl Swarm {
 impl Member {
     fn ask(&mut self, asked: Asked, mut frame: Vec<u8>) {
         (self.asked, self.sent) = (asked, Instant::now());
-        self.line.send(&mut frame).expect("it takes it");
+        self.line.send(&mut frame).expect("the request is sent");
     }
 
-    /// Joins again after an error: at once if it is asked to, later if the coordinator is not there
-    /// yet. Anything else ends the measurement: nobody may be forgotten while all beat in time.
+    /// Schedules a rejoin after an error: immediately for a rebalance, or after a delay if the coordinator is
+    /// unavailable. Panics on any other error, because no member should be evicted while all send heartbeats on time.
     fn again(&mut self, error: i16) {
         self.due = match error {
             REBALANCE_IN_PROGRESS => Instant::now(),
             LOAD_IN_PROGRESS..=NOT_COORDINATOR => Instant::now() + RETRY,
-            error => panic!("a member of {} was answered error {error}", self.group),
+            error => panic!("a member of group {} received unexpected error code {error}", self.group),
         };
     }
 }

@@ -1,4 +1,4 @@
-//! Tables in Markdown, so that they can be put into a document as they are.
+//! Prints result tables as Markdown, ready to paste into documentation.
 
 use crate::times::Times;
 
@@ -16,18 +16,18 @@ impl Table {
     }
 
     pub fn row(&self, cells: &[String]) {
-        assert_eq!(cells.len(), self.columns, "a cell for each column");
+        assert_eq!(cells.len(), self.columns, "a row must have one cell per column");
         println!("| {} |", cells.join(" | "));
     }
 }
 
-/// `50.1 / 99.9 / 150`, rounded as far as it means something.
+/// Formats p50, p99 and p99.9 in microseconds, such as `50.1 / 99.9 / 150`.
 pub fn percentiles(times: &Times) -> String {
     let cell = |part| number(times.us(part));
     format!("{} / {} / {}", cell(0.5), cell(0.99), cell(0.999))
 }
 
-/// Three significant digits or whole.
+/// Formats a number with three significant digits, or as an integer from 100 up.
 pub fn number(value: f64) -> String {
     match value.abs() {
         v if v >= 10_000.0 => thousands(value),

@@ -1,4 +1,4 @@
-//! A broker under measurement, and its directory.
+//! A broker under test and its data directory.
 
 use std::path::PathBuf;
 
@@ -13,7 +13,7 @@ use crate::machine;
 pub struct Target {
     pub broker: Broker,
     pub control: Control,
-    /// Goes last.
+    /// Declared last, so that the directory is removed after the broker is killed.
     pub scratch: TempDir,
 }
 
@@ -22,13 +22,13 @@ impl Target {
         let scratch = plan.scratch();
         let broker = options(&scratch.path().join("data"), flags).start();
         Self {
-            control: Control::open(broker.addr).expect("it answers"),
+            control: Control::open(broker.addr).expect("the broker responds"),
             broker,
             scratch,
         }
     }
 
-    /// One shard on the plan's core, parked while it has nothing to do.
+    /// Starts a broker with one shard on the plan's broker CPU and `--poll park`.
     pub fn one_shard(plan: &PartsPlan) -> Self {
         let cpu = plan.broker_cpu.to_string();
         Self::start(plan, &[("--cpus", &cpu), ("--poll", "park")])
@@ -38,7 +38,7 @@ impl Target {
         self.broker.pid()
     }
 
-    /// Its number, by which /proc knows it.
+    /// Returns the process id as used in /proc.
     pub fn id(&self) -> u32 {
         self.pid().as_raw_nonzero().get().unsigned_abs()
     }
@@ -47,18 +47,18 @@ impl Target {
         self.scratch.path().join("data")
     }
 
-    /// Processor time so far.
+    /// Returns the broker's CPU time so far.
     pub fn cpu_ns(&self) -> u64 {
         machine::cpu_ns(self.id())
     }
 
-    /// Makes a topic and waits until it is served.
+    /// Creates a topic and waits until it is available.
     pub fn topic(&mut self, name: &str, partitions: i32, configs: &[(&str, &str)]) {
         let topic = NewTopic {
             name,
             partitions: usize::try_from(partitions).expect("a count"),
             configs,
         };
-        self.control.create(&topic).expect("a topic");
+        self.control.create(&topic).expect("the topic is created");
     }
 }

@@ -1,5 +1,5 @@
-//! What a producer with a transactional id says and is told, and a reader of committed records: FindCoordinator 1,
-//! InitProducerId 4, Produce 12, EndTxn 5, Fetch 11.
+//! Encoders and parsers for a transactional producer and a `read_committed` consumer: FindCoordinator v1,
+//! InitProducerId v4, Produce v12, EndTxn v5 and Fetch v11.
 
 use super::answers::Answer;
 use super::frames::request;
@@ -8,12 +8,12 @@ const TIMEOUT_MS: i32 = 60_000;
 const WAIT_MS: i32 = 10_000;
 const BYTES_MAX: i32 = 1 << 20;
 
-/// The first who asks has the coordinators' topic made.
+/// Encodes a FindCoordinator request. The first one makes the broker create the transaction state topic.
 pub fn find_coordinator(id: &str) -> Vec<u8> {
     request(10, 1).text(id).i8(1).end()
 }
 
-/// The error.
+/// Returns the error code of a FindCoordinator response.
 pub fn found(frame: &[u8]) -> i16 {
     Answer::new(frame).skip(4).i16()
 }
@@ -23,13 +23,13 @@ pub fn init(id: &str) -> Vec<u8> {
     frame.i64(-1).i16(-1).varint(0).end()
 }
 
-/// The error, and the producer id and its epoch.
+/// Returns the error code, producer id and epoch of an InitProducerId response.
 pub fn initialised(frame: &[u8]) -> (i16, (i64, i16)) {
     let mut answer = Answer::new(frame).skip(1 + 4);
     (answer.i16(), (answer.i64(), answer.i16()))
 }
 
-/// One batch.
+/// Encodes a transactional Produce request with one batch.
 pub fn produce(id: &str, topic: &str, partition: i32, batch: &[u8]) -> Vec<u8> {
     let frame = request(0, 12).varint(0).compact(id).i16(-1).i32(30_000);
     let frame = frame.varint(2).compact(topic).varint(2).i32(partition);
@@ -37,7 +37,7 @@ pub fn produce(id: &str, topic: &str, partition: i32, batch: &[u8]) -> Vec<u8> {
     frame.varint(0).varint(0).varint(0).end()
 }
 
-/// The error of the one partition.
+/// Returns the error code of the only partition in a Produce response.
 pub fn produced(frame: &[u8]) -> i16 {
     let mut answer = Answer::new(frame).skip(1);
     answer.varint();
@@ -46,18 +46,18 @@ pub fn produced(frame: &[u8]) -> i16 {
     answer.skip(4).i16()
 }
 
-/// Commits.
+/// Encodes an EndTxn request that commits.
 pub fn end(id: &str, given: (i64, i16)) -> Vec<u8> {
     let frame = request(26, 5).varint(0).compact(id);
     frame.i64(given.0).i16(given.1).i8(1).varint(0).end()
 }
 
-/// The error, and the producer id and epoch to go on with.
+/// Returns the error code of an EndTxn response, and the producer id and epoch for the next transaction.
 pub fn ended(frame: &[u8]) -> (i16, (i64, i16)) {
     initialised(frame)
 }
 
-/// What is committed of one partition, outside any session. It waits until there is something.
+/// Encodes a sessionless, long-polling `read_committed` fetch of one partition.
 pub fn fetch(topic: &str, partition: i32, offset: i64) -> Vec<u8> {
     let frame = request(1, 11).i32(-1).i32(WAIT_MS).i32(1);
     let frame = frame.i32(BYTES_MAX).i8(1).i32(0).i32(-1);
@@ -67,9 +67,9 @@ pub fn fetch(topic: &str, partition: i32, offset: i64) -> Vec<u8> {
 }
 
 pub struct Fetched {
-    /// Behind the last batch.
+    /// The offset after the last batch.
     pub next: Option<i64>,
-    /// Not only markers.
+    /// Whether the response has a batch other than transaction markers.
     pub has_records: bool,
 }
 

@@ -1,8 +1,8 @@
-//! Transactions beside a real Kafka in the same run, once with a sync of each message and once without: how
-//! many a second end, how long an end takes, and when a reader of committed records has them.
+//! Benchmarks transactions on Tailwater and on Kafka with and without an fsync per message. Measures transactions per
+//! second, commit latency, and latency to a `read_committed` consumer.
 //!
-//! Clients are of `transaction.version` 2: the first Produce adds its partition. One that is told that its last
-//! transaction has not ended asks again after 20 ms.
+//! Clients use `transaction.version` 2, in which the first Produce adds its partition to the transaction. After
+//! CONCURRENT_TRANSACTIONS they retry in 20 ms.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -24,19 +24,19 @@ const PRODUCERS: [usize; 2] = [1, 50];
 const RECORDS: [usize; 3] = [1, 10, 100];
 const VALUE_BYTES: usize = 100;
 const PARTITIONS: usize = 8;
-/// The sides take turns.
+/// Number of interleaved rounds.
 const ROUNDS: usize = 3;
 const ROUND_S: u64 = 2;
-/// What [`make_topic`] calls it.
+/// The topic name that [`make_topic`] produces.
 const TOPIC: &str = "parts-transactions";
-/// The partition that is read.
+/// The partition that the consumer reads.
 const READ: i32 = 0;
 /// COORDINATOR_LOAD_IN_PROGRESS, COORDINATOR_NOT_AVAILABLE, NOT_COORDINATOR, CONCURRENT_TRANSACTIONS.
 const AGAIN: [i16; 4] = [14, 15, 16, 51];
 const READY_MAX: Duration = Duration::from_secs(60);
 const AGAIN_AFTER: Duration = Duration::from_millis(20);
 
-/// A broker, and its name in the tables.
+/// A broker and its name in the result tables.
 struct Side {
     name: &'static str,
     addr: SocketAddr,
@@ -49,12 +49,12 @@ struct Measured {
     ends: Times,
 }
 
-/// All sides, in turns.
+/// Benchmarks all brokers in interleaved rounds.
 pub fn measure(plan: &PartsPlan) {
     let (flushed, plain) = (plan.scratch(), plan.scratch());
     let flushing = ["log.flush.interval.messages=1"];
     let kafka = |dir: &tempfile::TempDir, configs: &[&str]| {
-        Peer::kafka(dir.path(), plan.broker_cpu, configs).expect("a Kafka")
+        Peer::kafka(dir.path(), plan.broker_cpu, configs).expect("Kafka starts")
     };
     let (flushed, plain) = (kafka(&flushed, &flushing), kafka(&plain, &[]));
     let ours = Target::one_shard(plan);
@@ -62,13 +62,13 @@ pub fn measure(plan: &PartsPlan) {
     let sides = [
         side("Tailwater", ours.broker.addr),
         side("Kafka, flush.messages=1", flushed.addr),
-        side("Kafka, nothing synced", plain.addr),
+        side("Kafka, no fsync", plain.addr),
     ];
     plan.as_client(|| {
         for side in &sides {
             await_coordinator(side.addr);
             make_topic(side.addr, "transactions", PARTITIONS);
-            // The first transactions make the topic of their coordinators, and warm a JVM.
+            // The first transactions create the transaction state topic and warm up the JVM.
             rate(side, 1, 1, plan.lasting(5));
         }
         rates(plan, &sides);
@@ -84,7 +84,7 @@ fn rates(plan: &PartsPlan, sides: &[Side]) {
     let names = sides.iter().map(|side| side.name);
     let mut columns = vec!["producers", "records"];
     columns.extend(names.clone());
-    columns.extend(["x flushing Kafka", "x Kafka", "end, us: p50 / p99 / p99.9"]);
+    columns.extend(["vs Kafka with fsync", "vs Kafka", "commit, us: p50 / p99 / p99.9"]);
     let table = Table::new(&columns);
     for producers in PRODUCERS {
         for records in RECORDS {
@@ -110,7 +110,7 @@ fn rates(plan: &PartsPlan, sides: &[Side]) {
     }
 }
 
-/// So many producers at once, each with one transaction after the other.
+/// Runs `producers` concurrent producers, each committing transactions back to back.
 fn rate(side: &Side, producers: usize, records: usize, lasting: Duration) -> Measured {
     let began = Instant::now();
     let mut sum = Measured::default();
@@ -119,7 +119,7 @@ fn rate(side: &Side, producers: usize, records: usize, lasting: Duration) -> Mea
             scope.spawn(move || {
                 let name = format!("perf-{index}");
                 let mut producer = Producer::begin(side.addr, &name, index as u64);
-                let partition = i32::try_from(index % PARTITIONS).expect("few");
+                let partition = i32::try_from(index % PARTITIONS).expect("the count fits the integer type");
                 let mut ends = Times::default();
                 while began.elapsed() < lasting {
                     producer.produce(partition, records);
@@ -140,7 +140,8 @@ fn rate(side: &Side, producers: usize, records: usize, lasting: Duration) -> Mea
     sum
 }
 
-/// From the moment a record is sent until a reader of committed records has it: one in each transaction.
+/// Measures the time from sending a record until a `read_committed` consumer receives it, with one record per
+/// transaction.
 fn readers(plan: &PartsPlan, sides: &[Side]) {
     let table = Table::new(&[
         "",
@@ -159,34 +160,34 @@ fn readers(plan: &PartsPlan, sides: &[Side]) {
 
 fn read(side: &Side, lasting: Duration) -> Times {
     let mut producer = Producer::begin(side.addr, "perf-read", 0);
-    let mut reader = Line::open(side.addr).expect("it listens");
+    let mut reader = Line::open(side.addr).expect("the broker accepts the connection or request");
     let (began, mut times, mut offset) = (Instant::now(), Times::default(), 0);
     while began.elapsed() < lasting {
         let sent = now_ns();
-        // It waits before there is anything.
+        // Send the fetch first, so that it is already waiting when the record arrives.
         reader
             .send(&mut frames::fetch(TOPIC, READ, offset))
-            .expect("it takes a fetch");
+            .expect("the fetch is sent");
         producer.produce(READ, 1);
         producer.commit();
         loop {
-            let answer = reader.receive().expect("it answers");
+            let answer = reader.receive().expect("the broker responds");
             let fetched = frames::fetched(&answer);
             offset = fetched.next.unwrap_or(offset);
             if fetched.has_records {
                 break;
             }
-            // Markers alone, or nothing.
+            // The response was empty or had only transaction markers.
             reader
                 .send(&mut frames::fetch(TOPIC, READ, offset))
-                .expect("it takes a fetch");
+                .expect("the fetch is sent");
         }
         times.record(now_ns() - sent);
     }
     times
 }
 
-/// A producer with a transactional id.
+/// A transactional producer.
 struct Producer {
     line: Line,
     id: String,
@@ -197,7 +198,7 @@ struct Producer {
 impl Producer {
     fn begin(addr: SocketAddr, id: &str, seed: u64) -> Self {
         let mut producer = Self {
-            line: Line::open(addr).expect("it listens"),
+            line: Line::open(addr).expect("the broker accepts the connection or request"),
             id: id.to_owned(),
             given: (-1, -1),
             noise: Noise::new(seed),
@@ -208,22 +209,22 @@ impl Producer {
         producer
     }
 
-    /// Asks until the broker need not be asked again.
+    /// Sends a request, retrying while it fails with a retriable error.
     fn until_ready<T>(&mut self, frame: Vec<u8>, read: impl Fn(&[u8]) -> (i16, T)) -> T {
         let began = Instant::now();
         loop {
-            let answer = self.line.call(frame.clone()).expect("it answers");
+            let answer = self.line.call(frame.clone()).expect("the broker responds");
             match read(&answer) {
                 (0, value) => return value,
                 (error, _) if AGAIN.contains(&error) && began.elapsed() < READY_MAX => {
                     std::thread::sleep(AGAIN_AFTER);
                 }
-                (error, _) => panic!("error {error} for {}", self.id),
+                (error, _) => panic!("request for transactional id {} failed with error code {error}", self.id),
             }
         }
     }
 
-    /// One batch, with which the transaction begins.
+    /// Produces one batch, which starts the transaction.
     fn produce(&mut self, partition: i32, records: usize) {
         let (id, epoch) = self.given;
         let mut batch = BatchBuilder::new();

@@ -1,4 +1,4 @@
-//! The disk by itself: a zero-filled file, written and read by a thread that blocks.
+//! The raw disk baseline: blocking writes and reads on a zero-filled file.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -14,19 +14,19 @@ use crate::times::Times;
 
 const BLOCK: usize = 4096;
 const FILE_BYTES: u64 = 64 << 20;
-/// Of a record in [`RawDisk::run_at`].
+/// Record size in [`RawDisk::run_at`].
 const RECORD: usize = 1024;
-/// As much as a commit of the broker holds, at most.
+/// Largest single write, equal to the broker's maximum WAL batch size.
 const WRITE_MAX: usize = 512 << 10;
 
-/// A zero-filled file, overwritten block by block: O_DIRECT, write and then fdatasync, by a thread that
-/// blocks in both. Removed when dropped.
+/// A zero-filled file that a blocking thread overwrites block by block with O_DIRECT writes and fdatasync. Removed on
+/// drop.
 pub(crate) struct RawDisk {
     path: PathBuf,
 }
 
 impl RawDisk {
-    /// Makes the file in `dir`, the file system that the broker's log is on.
+    /// Creates the file in `dir`, which should be on the same file system as the broker's log.
     pub(crate) fn new(dir: &Path) -> anyhow::Result<Self> {
         let path = dir.join(format!("raw-disk-{}", std::process::id()));
         let disk = Self { path };
@@ -40,12 +40,13 @@ impl RawDisk {
         Ok(disk)
     }
 
-    /// The file, for who writes to it in other ways.
+    /// Returns the file's path, for benchmarks that write to it through another I/O path.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Writes of 4 KiB on core `cpu` for so long, while `client_cpu` spins, if that is another.
+    /// Measures 4 KiB writes on core `cpu` for `lasting_ns`. `client_cpu` busy-polls meanwhile if it is a different
+    /// core.
     pub(crate) fn run(
         &self,
         cpu: usize,
@@ -77,9 +78,9 @@ impl RawDisk {
 }
 
 impl RawDisk {
-    /// Records of a KiB, `rate` of them a second, whatever became of those before: what is due when the
-    /// disk is free is written together, in whole blocks, and then synced. Their times are from when
-    /// they were due. On core `cpu`, while `client_cpu` spins, as a client of a broker's does.
+    /// Measures an open loop of `rate` 1 KiB records per second with group commit: all records that are due when the
+    /// disk becomes free are written together in whole blocks, then synced. Latency is measured from each record's
+    /// scheduled time. Runs on core `cpu` while `client_cpu` busy-polls like a benchmark client.
     pub(crate) fn run_at(
         &self,
         rate: u64,
@@ -131,7 +132,7 @@ impl RawDisk {
         Ok(times)
     }
 
-    /// Reads the file again and again, O_DIRECT, a MiB at a time: bytes a second.
+    /// Reads the file repeatedly with 1 MiB O_DIRECT reads and returns bytes per second.
     pub(crate) fn reads(&self, cpu: usize, lasting_ns: u64) -> anyhow::Result<f64> {
         const STEP: usize = 1 << 20;
         machine::on_cpu(cpu, || {
@@ -151,7 +152,7 @@ impl RawDisk {
 
 impl Drop for RawDisk {
     fn drop(&mut self) {
-        // It may be gone already, with its directory.
+        // The file may already have been removed with its directory.
         let _ = std::fs::remove_file(&self.path);
     }
 }
@@ -167,10 +168,10 @@ fn direct(path: &Path, write: bool) -> anyhow::Result<File> {
         .custom_flags(flags);
     options
         .open(path)
-        .with_context(|| format!("{} with O_DIRECT", path.display()))
+        .with_context(|| format!("cannot open {} with O_DIRECT", path.display()))
 }
 
-/// The first `bytes` of a vector that begin at a block's boundary.
+/// Returns the first block-aligned slice of `bytes` bytes in `buffer`.
 fn aligned(buffer: &[u8], bytes: usize) -> &[u8] {
     let skip = buffer.as_ptr().align_offset(BLOCK);
     &buffer[skip..skip + bytes]

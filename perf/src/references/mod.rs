@@ -1,4 +1,4 @@
-//! What disk and loopback can do by themselves: the references beside every figure of a broker.
+//! Baselines for the broker's results: the raw disk, loopback TCP and Redis.
 
 mod disk;
 
@@ -15,11 +15,11 @@ use crate::times::Times;
 
 pub(crate) use disk::RawDisk;
 
-/// What is done before it counts.
+/// Number of warm-up operations before measuring.
 const WARM_UP: usize = 200;
 
-/// Measures what goes on on core `cpu` while `client_cpu` spins, as a client of a broker's does: a core that
-/// sleeps takes an interrupt later.
+/// Runs `measure`, which uses core `cpu`, while `client_cpu` busy-polls like a benchmark client. A sleeping core would
+/// handle interrupts later.
 pub(crate) fn beside_spinning(
     cpu: usize,
     client_cpu: usize,
@@ -31,7 +31,7 @@ pub(crate) fn beside_spinning(
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            // Where it cannot be pinned nothing spins: the figures are the better for it.
+            // If pinning fails, do not spin: an unpinned spinning thread would disturb the measurement.
             let is_pinned = machine::pin(client_cpu).is_ok();
             while is_pinned && !is_over.load(Ordering::Relaxed) {
                 std::hint::spin_loop();
@@ -43,17 +43,17 @@ pub(crate) fn beside_spinning(
     })
 }
 
-/// What goes over the loopback in a round trip.
+/// The message sizes and wait mode of a loopback round trip.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Trip {
     pub(crate) request_bytes: usize,
     pub(crate) answer_bytes: usize,
-    /// Of both sides.
+    /// Applies to both client and server.
     pub(crate) wait: Wait,
 }
 
 impl Trip {
-    /// What a produce request of 1 KiB and its answer carry.
+    /// Returns the sizes of a 1 KiB produce request and its response.
     pub(crate) fn of_a_produce(wait: Wait) -> Self {
         Self {
             request_bytes: 1170,
@@ -63,7 +63,7 @@ impl Trip {
     }
 }
 
-/// Round trips between two plain threads on two cores.
+/// Measures TCP round trips between two threads on two cores.
 pub(crate) fn round_trips(
     trip: Trip,
     server_cpu: usize,
@@ -90,7 +90,7 @@ pub(crate) fn round_trips(
         while index <= WARM_UP || clock::now_ns() < end_ns {
             let began_ns = clock::now_ns();
             send(&mut stream, &request)?;
-            ensure!(receive(&mut stream, &mut answer)?, "the other side left");
+            ensure!(receive(&mut stream, &mut answer)?, "the peer closed the connection");
             if index >= WARM_UP {
                 times.record(clock::now_ns() - began_ns);
             }
@@ -100,14 +100,13 @@ pub(crate) fn round_trips(
     });
     let served = server
         .join()
-        .unwrap_or_else(|_| Err(anyhow::anyhow!("the other side panicked")));
+        .unwrap_or_else(|_| Err(anyhow::anyhow!("the server thread panicked")));
     let times = times?;
     served?;
     Ok(times)
 }
 
-/// Bytes a second that go from one plain thread to another when both spin and neither waits for the
-/// other, a MiB a call.
+/// Measures one-way TCP throughput in bytes per second between two busy-polling threads, with 1 MiB per call.
 pub(crate) fn stream(server_cpu: usize, client_cpu: usize, lasting_ns: u64) -> anyhow::Result<f64> {
     const STEP: usize = 1 << 20;
     let listener = TcpListener::bind(SocketAddr::from(([127, 0, 0, 1], 0)))?;
@@ -117,7 +116,7 @@ pub(crate) fn stream(server_cpu: usize, client_cpu: usize, lasting_ns: u64) -> a
         let mut stream = prepared(listener.accept()?.0, Wait::Spin)?;
         let bytes = vec![7; STEP];
         loop {
-            // It ends when the reader has had its time and leaves.
+            // The write fails once the reader finishes and closes the connection.
             if send(&mut stream, &bytes).is_err() {
                 return Ok(());
             }
@@ -128,18 +127,18 @@ pub(crate) fn stream(server_cpu: usize, client_cpu: usize, lasting_ns: u64) -> a
         let mut stream = prepared(TcpStream::connect(addr)?, Wait::Spin)?;
         let mut into = vec![0; STEP];
         for _ in 0..WARM_UP {
-            ensure!(receive(&mut stream, &mut into)?, "the other side left");
+            ensure!(receive(&mut stream, &mut into)?, "the peer closed the connection");
         }
         let (mut total, began_ns) = (0_u64, clock::now_ns());
         while total == 0 || clock::now_ns() < began_ns + lasting_ns {
-            ensure!(receive(&mut stream, &mut into)?, "the other side left");
+            ensure!(receive(&mut stream, &mut into)?, "the peer closed the connection");
             total += STEP as u64;
         }
         Ok(total as f64 * 1e9 / (clock::now_ns() - began_ns) as f64)
     });
     let served = server
         .join()
-        .unwrap_or_else(|_| Err(anyhow::anyhow!("the other side panicked")));
+        .unwrap_or_else(|_| Err(anyhow::anyhow!("the server thread panicked")));
     let rate = rate?;
     served?;
     Ok(rate)
@@ -162,7 +161,7 @@ fn send(stream: &mut TcpStream, mut bytes: &[u8]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// False when the other side has ended.
+/// Fills `into`. Returns false if the peer closed the connection.
 fn receive(stream: &mut TcpStream, mut into: &mut [u8]) -> anyhow::Result<bool> {
     while !into.is_empty() {
         match stream.read(into) {
@@ -175,7 +174,7 @@ fn receive(stream: &mut TcpStream, mut into: &mut [u8]) -> anyhow::Result<bool> 
     Ok(true)
 }
 
-/// One connection of a client of Redis that sets a value of `bytes` again and again, spinning.
+/// Measures repeated Redis SET commands of `bytes` bytes from one busy-polling connection.
 pub(crate) fn redis_sets(
     addr: SocketAddr,
     bytes: usize,
@@ -195,7 +194,7 @@ pub(crate) fn redis_sets(
             send(&mut stream, &request)?;
             ensure!(
                 receive(&mut stream, &mut answer)? && answer == OK,
-                "Redis refused a SET"
+                "Redis did not respond to SET with OK"
             );
             if index >= WARM_UP {
                 times.record(clock::now_ns() - began_ns);

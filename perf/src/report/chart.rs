@@ -1,27 +1,27 @@
-//! Line charts as SVG, on a logarithmic axis.
+//! SVG line charts with a logarithmic vertical axis.
 
 use std::fmt::Write;
 
 use super::{escape, number};
 
-/// What the horizontal axis is.
+/// The scale of the horizontal axis.
 pub(crate) enum Axis {
-    /// A place for each name, from 0 on.
+    /// Named categories at positions 0, 1, 2 and so on.
     Names(Vec<String>),
-    /// Of values above 0.
+    /// A logarithmic scale. Values must be positive.
     Logarithmic,
 }
 
-/// One line.
+/// One data series.
 pub(crate) struct Line {
     pub(crate) name: String,
     pub(crate) points: Vec<(f64, f64)>,
 }
 
-/// A chart.
+/// A line chart.
 pub(crate) struct Chart {
     pub(crate) title: String,
-    /// Of the vertical axis.
+    /// Unit of the vertical axis.
     pub(crate) unit: &'static str,
     pub(crate) x_title: String,
     pub(crate) x: Axis,
@@ -39,7 +39,7 @@ const COLOURS: [&str; 8] = [
 ];
 
 impl Chart {
-    /// The chart, by itself.
+    /// Renders the chart as a standalone SVG document.
     pub(crate) fn svg(&self) -> String {
         let legend = self.lines.len() as f64 * LEGEND_LINE;
         let height = TOP + PLOT_HEIGHT + 50.0 + legend;
@@ -135,7 +135,7 @@ impl Chart {
         );
     }
 
-    /// The powers of ten that all points lie between.
+    /// Returns the exponents of the powers of ten that enclose all points.
     fn decades(&self) -> (i32, i32) {
         let values = self
             .lines
@@ -204,5 +204,5 @@ fn y_of(us: f64, low: i32, high: i32) -> f64 {
 }
 
 fn put(svg: &mut String, what: std::fmt::Arguments<'_>) {
-    svg.write_fmt(what).expect("a string takes everything");
+    svg.write_fmt(what).expect("writing to a String cannot fail");
 }

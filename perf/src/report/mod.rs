@@ -1,4 +1,4 @@
-//! What a run has found, for people: one HTML page that needs no network, and its charts as SVG files.
+//! The report of a run: one self-contained HTML page, and its charts as SVG files.
 
 mod chart;
 mod page;
@@ -13,31 +13,31 @@ use crate::times::{QUANTILES, Times};
 pub(crate) use chart::{Axis, Chart, Line};
 pub(crate) use page::{Page, escape};
 
-/// The suites, in the report's order, and what they ask.
+/// The id and section title of each suite, in report order.
 const SUITES: [(&str, &str); 17] = [
     (
         "reference",
-        "What disk, loopback and client do by themselves",
+        "Baselines: disk, loopback and client",
     ),
     ("wait", "One client in a closed loop"),
     ("rate", "Latency against rate"),
     ("acks", "acks 0, 1 and all"),
-    ("size", "Sizes of records"),
-    ("partitions", "Numbers of partitions"),
-    ("connections", "Numbers of connections"),
+    ("size", "Record size"),
+    ("partitions", "Partition count"),
+    ("connections", "Connection count"),
     ("batched", "Large batches"),
     ("keys", "Keys: small batches"),
-    ("tail", "Readers at the tail"),
-    ("consume", "One reader, nothing else"),
-    ("backfill", "Old data read beside a steady producer"),
-    ("backlog", "A backlog drained while producing"),
+    ("tail", "Tail consumers"),
+    ("consume", "One consumer, no producer"),
+    ("backfill", "Backfill reads during steady produce load"),
+    ("backlog", "Draining a backlog while producing"),
     (
         "rolls",
-        "Segments roll, the log is recycled, retention deletes",
+        "Segment rolls, WAL recycling and retention",
     ),
     (
         "placement",
-        "On the disk's interrupt core and off it, client sleeping and spinning",
+        "CPU placement relative to disk interrupts, with blocking and busy-polling clients",
     ),
     (
         "shards",
@@ -45,13 +45,13 @@ const SUITES: [(&str, &str); 17] = [
     ),
     ("restart", "Restart after kill -9"),
 ];
-/// Beside them.
+/// The final section, with Kafka's results.
 const KAFKA: (&str, &str) = ("kafka", "Apache Kafka on the same machine, in the same run");
 
-/// One line about one row, while a run goes on.
+/// Formats one result as a progress line.
 pub(crate) fn line(record: &Record) -> anyhow::Result<String> {
     if let Some(reason) = &record.absent {
-        return Ok(format!("absent: {reason}"));
+        return Ok(format!("skipped: {reason}"));
     }
     let mut words = Vec::new();
     for (name, text) in &record.histograms {
@@ -67,13 +67,13 @@ pub(crate) fn line(record: &Record) -> anyhow::Result<String> {
     Ok(words.join("; "))
 }
 
-/// `50.1 / 99.9 / 150`: p50, p99, p99.9 in microseconds.
+/// Formats p50, p99 and p99.9 in microseconds, such as `50.1 / 99.9 / 150`.
 pub(crate) fn percentiles(times: &Times) -> String {
     let cell = |part| number(times.us(part));
     format!("{} / {} / {}", cell(0.5), cell(0.99), cell(0.999))
 }
 
-/// Three significant digits or whole.
+/// Formats a number with three significant digits, or as an integer from 100 up.
 pub(crate) fn number(value: f64) -> String {
     match value.abs() {
         v if v >= 100.0 => thousands(value),
@@ -95,7 +95,7 @@ fn thousands(value: f64) -> String {
     out
 }
 
-/// The middle one; of an even number the mean of the two in the middle.
+/// Returns the median. For an even count, it is the mean of the two middle values.
 pub(crate) fn median(values: &[f64]) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
@@ -106,25 +106,25 @@ pub(crate) fn median(values: &[f64]) -> f64 {
     }
 }
 
-/// Writes `report.html` and the charts beside the rows.
+/// Writes `report.html` and the charts to the results directory.
 pub(crate) fn write(
     store: &Store,
     configuration: &Configuration,
     machine: &Machine,
 ) -> anyhow::Result<()> {
     let rows = store::merge(&store.records()?)?;
-    let mut page = Page::new("What was measured");
+    let mut page = Page::new("Benchmark results");
     page.facts(&[
         ("machine", machine.line()),
         (
             "suite",
             format!(
-                "{}, {} rounds of {} ms a row",
+                "{}, {} rounds of {} ms per scenario",
                 configuration.suite, configuration.rounds, configuration.slice_ms
             ),
         ),
         (
-            "against",
+            "broker",
             format!("{} ({})", configuration.against, configuration.kind),
         ),
         (
@@ -140,10 +140,10 @@ pub(crate) fn write(
         ),
     ]);
     page.text(
-        "Times are microseconds from when a request was meant to be sent. Rounds are merged as histograms; \
-         a figure that is not a time is the median of the rounds, with their range. While a row is measured, \
-         all other brokers that the run has started stand still (SIGSTOP), and what they have written is on \
-         the disk; Kafka is given a longer broker.session.timeout.ms for that, and is otherwise as it comes.",
+        "Latencies are in microseconds from the scheduled send time, with the histograms of all rounds merged. Other \
+         metrics are the median of the rounds, with their range. During each measurement, all other brokers that the \
+         run started are paused (SIGSTOP) and their writes are flushed to disk. Kafka runs with a longer \
+         broker.session.timeout.ms to allow that, and otherwise with its defaults.",
     );
     for (suite, title) in SUITES.iter().chain([&KAFKA]) {
         let of: Vec<&Merged> = rows.iter().filter(|row| row.suite == *suite).collect();
@@ -164,10 +164,10 @@ pub(crate) fn write(
     Ok(())
 }
 
-/// The columns of [`cells`].
+/// Column headers for [`cells`].
 pub(crate) const HEAD: [&str; 11] = [
     "",
-    "an acknowledgement survives",
+    "acknowledged writes survive",
     "p50",
     "p90",
     "p99",
@@ -176,10 +176,10 @@ pub(crate) const HEAD: [&str; 11] = [
     "max",
     "requests",
     "send delay p50 / p99 / p99.9; produce to consume",
-    "figures",
+    "other metrics",
 ];
 
-/// A row of the table.
+/// Formats one scenario as a table row.
 pub(crate) fn cells(row: &Merged) -> Vec<String> {
     let mut cells = vec![row.title.clone(), row.survives.clone()];
     match row.histograms.get("latency") {
@@ -203,9 +203,9 @@ pub(crate) fn cells(row: &Merged) -> Vec<String> {
         .collect();
     if let Some(reason) = &row.absent {
         let which = if row.rounds == 0 {
-            "absent"
+            "skipped"
         } else {
-            "absent in some rounds"
+            "skipped in some rounds"
         };
         figures.push(format!("{which}: {reason}"));
     }
@@ -213,7 +213,7 @@ pub(crate) fn cells(row: &Merged) -> Vec<String> {
     cells
 }
 
-/// The median and, where there is one, the range.
+/// Formats the median, followed by the range if the values differ.
 fn range(values: &[f64]) -> String {
     let least = values.iter().copied().fold(f64::INFINITY, f64::min);
     let most = values.iter().copied().fold(f64::NEG_INFINITY, f64::max);
@@ -228,7 +228,7 @@ fn range(values: &[f64]) -> String {
     }
 }
 
-/// Latency against rate where there are rates, else the percentiles of each row.
+/// Charts latency against rate for the `rate` suite, and each scenario's percentiles for the others.
 fn chart_of(suite: &str, title: &str, rows: &[&Merged]) -> Option<Chart> {
     if suite == "rate" {
         return rates(title, rows);
@@ -283,7 +283,7 @@ fn rates(title: &str, rows: &[&Merged]) -> Option<Chart> {
         .map(line)
         .filter(|line| !line.points.is_empty())
         .collect();
-    let x_title = "records a second".to_owned();
+    let x_title = "records/s".to_owned();
     (!lines.is_empty()).then(|| Chart {
         title: title.to_owned(),
         unit: "us",
@@ -360,7 +360,7 @@ mod tests {
         assert!(page.contains("no redis-server") && page.contains("power loss"));
         assert!(page.contains("&lt;here&gt;") && page.contains("<svg"));
         for outside in ["src=", "href=", "@import", "url("] {
-            assert!(!page.contains(outside), "{outside} would reach out");
+            assert!(!page.contains(outside), "{outside} would load an external resource");
         }
         assert!(dir.path().join("rate.svg").exists());
         assert!(

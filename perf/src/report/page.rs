@@ -1,6 +1,6 @@
-//! One HTML page that needs nothing but itself.
+//! A builder for self-contained HTML pages.
 
-/// A page in the making.
+/// An HTML page under construction.
 pub(crate) struct Page(String);
 
 const STYLE: &str = "body{font:15px/1.5 sans-serif;max-width:70em;margin:2em auto;padding:0 1em;color:#222}\
@@ -9,7 +9,7 @@ td,th{border-bottom:1px solid #ddd;padding:.3em .6em;text-align:right;vertical-a
 td:first-child,th:first-child,td:nth-child(2),td:nth-child(10),td:nth-child(11){text-align:left}\
 dt{font-weight:bold;float:left;clear:left;width:7em}dd{margin-left:8em}svg{max-width:60em;width:100%}";
 
-/// As it stands in HTML and SVG.
+/// Escapes text for HTML and SVG.
 pub(crate) fn escape(text: &str) -> String {
     text.replace('&', "&amp;")
         .replace('<', "&lt;")
@@ -43,7 +43,7 @@ impl Page {
         ));
     }
 
-    /// A chart, as it is.
+    /// Appends an SVG chart without escaping it.
     pub(crate) fn chart(&mut self, svg: &str) {
         self.0.push_str(svg);
     }

@@ -1,4 +1,4 @@
-//! What the sink answers, by the project's own wire: decoded and encoded as the broker does it.
+//! The sink's request handlers. They use the same wire codec as the broker.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -24,7 +24,7 @@ use uuid::Uuid;
 
 use crate::{clock, frames};
 
-/// What a producer needs.
+/// The APIs that a producer needs.
 const SPOKEN: [ApiKey; 6] = [
     ApiKey::ApiVersions,
     ApiKey::Metadata,
@@ -33,13 +33,13 @@ const SPOKEN: [ApiKey; 6] = [
     ApiKey::InitProducerId,
     ApiKey::Produce,
 ];
-/// The last version that names topics; later ones have ids.
+/// The last Produce version that identifies topics by name instead of id.
 const PRODUCE_VERSION_MAX: i16 = 12;
-/// Of a topic that somebody asks about.
+/// Partition count of automatically created topics.
 const PARTITIONS: usize = 1;
 const NODE: BrokerId = BrokerId(1);
 
-/// How many records each partition of each topic was sent.
+/// The sink's state: the next offset of every partition of every topic.
 pub(super) struct Topics {
     addr: SocketAddr,
     records: BTreeMap<String, Topic>,
@@ -60,8 +60,8 @@ impl Topics {
         }
     }
 
-    /// Answers a request at the end of `outbox`; says whether it was one to produce. The witness gets
-    /// the stamps of its records.
+    /// Handles a request, appends the response to `outbox` and returns whether it was a Produce request. If `witness`
+    /// is given, the timestamps of the records are appended to it.
     pub(super) fn answer(
         &mut self,
         frame: Bytes,
@@ -120,14 +120,14 @@ impl Topics {
                     InitProducerIdResponse::default().with_producer_id(ProducerId(self.producers));
                 Response::InitProducerId(response.with_producer_epoch(0))
             }
-            _ => bail!("the sink does not speak {}", header.api.name()),
+            _ => bail!("the sink does not support {}", header.api.name()),
         };
         put(outbox, &encode_response(&header, response)?.pieces);
         Ok(produces)
     }
 
     fn topic(&mut self, name: &str, partitions: usize) -> &mut Topic {
-        // An id that the name alone decides, so that nothing random is needed.
+        // Derive the id from the name, so that no randomness is needed.
         let made = || {
             let mut id = [7_u8; 16];
             name.bytes()
@@ -144,14 +144,14 @@ impl Topics {
     fn produce(&mut self, request: &ProduceRequest) -> anyhow::Result<ProduceResponse> {
         let mut response = ProduceResponse::default();
         for topic in &request.topics {
-            let name = topic.topic.name().context("topics are named")?;
+            let name = topic.topic.name().context("the sink does not support topic ids in Produce")?;
             let known = self.topic(name, PARTITIONS);
             let mut partitions = Vec::with_capacity(topic.partitions.len());
             for partition in &topic.partitions {
                 let next = usize::try_from(partition.index)
                     .ok()
                     .and_then(|index| known.next_offsets.get_mut(index));
-                let next = next.context("a partition that is not there")?;
+                let next = next.context("unknown partition")?;
                 let records = partition.records.as_deref().unwrap_or_default();
                 partitions.push(ProducePartitionResponse {
                     base_offset: *next,

@@ -1,7 +1,7 @@
-//! `discard`: a broker that keeps nothing. It speaks as much of the protocol as a producer needs, says
-//! that every batch was taken, and drops it: what a client reaches against it is the client's ceiling.
+//! The `discard` sink: a fake broker that implements enough of the protocol for a producer, acknowledges every batch
+//! and drops it. A client's throughput against the sink is that client's upper limit.
 //!
-//! One thread. Nothing is stored but the names of topics and how many records each partition was sent.
+//! The sink is single-threaded and stores only topic names and each partition's record count.
 
 mod answers;
 
@@ -21,33 +21,33 @@ use crate::machine;
 use crate::poller::{Poller, Wait};
 use answers::Topics;
 
-/// How a sink runs.
+/// Configuration of a sink.
 #[derive(Clone, Debug)]
 pub(crate) struct SinkPlan {
     pub(crate) listen: SocketAddr,
     pub(crate) cpu: Option<usize>,
     pub(crate) wait: Wait,
-    /// For tests of the generator.
+    /// An injected stall, for testing the load generator.
     pub(crate) stall: Option<Stall>,
 }
 
-/// It stands still once, so long after its first produce request.
+/// A single stall of `lasting_ns`, starting `after_ns` after the first produce request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Stall {
     pub(crate) after_ns: u64,
     pub(crate) lasting_ns: u64,
 }
 
-/// What a sink that stalls has seen.
+/// Timings recorded by a sink with an injected stall.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Witness {
-    /// When it stood still.
+    /// Start and end time of the stall.
     pub(crate) stalled: Option<(u64, u64)>,
-    /// Of each record: its stamp, and when its request was answered.
+    /// For each record, its timestamp and the time at which the sink handled its request.
     pub(crate) answered: Vec<(u64, u64)>,
 }
 
-/// A running sink; ends when dropped.
+/// A running sink, stopped on drop.
 pub(crate) struct Sink {
     pub(crate) addr: SocketAddr,
     stop: Arc<AtomicBool>,
@@ -55,7 +55,7 @@ pub(crate) struct Sink {
 }
 
 impl Sink {
-    /// Starts one.
+    /// Starts a sink on its own thread.
     pub(crate) fn start(plan: SinkPlan) -> anyhow::Result<Self> {
         let listener = TcpListener::bind(plan.listen)
             .with_context(|| format!("listening on {}", plan.listen))?;
@@ -74,15 +74,15 @@ impl Sink {
         })
     }
 
-    /// Ends it and says what it has seen.
+    /// Stops the sink and returns its recorded timings.
     #[cfg(test)]
     pub(crate) fn stop(mut self) -> anyhow::Result<Witness> {
         self.end()
     }
 
-    /// Serves until the process ends.
+    /// Serves until the process exits.
     pub(crate) fn serve(mut self) -> anyhow::Result<()> {
-        let thread = self.thread.take().context("it runs")?;
+        let thread = self.thread.take().context("the sink is not running")?;
         thread
             .join()
             .unwrap_or_else(|_| Err(anyhow::anyhow!("the sink panicked")))
@@ -102,7 +102,7 @@ impl Sink {
 
 impl Drop for Sink {
     fn drop(&mut self) {
-        // Who wants to know how it ended calls `stop`.
+        // Callers that need the result use `stop`.
         let _ = self.end();
     }
 }
@@ -110,7 +110,7 @@ impl Drop for Sink {
 /// A client's connection.
 struct Client {
     connection: Connection,
-    /// Answers that the socket has not taken yet; nothing more is read before it has.
+    /// Response bytes that the socket has not accepted yet. No request is read until they are sent.
     outbox: Vec<u8>,
 }
 
@@ -125,11 +125,11 @@ struct Server {
     witness: Witness,
 }
 
-/// The listener's number among the sockets.
+/// The listener's socket number in the poller.
 const LISTENER: usize = 0;
-/// Looks at its flag this often when nothing comes.
+/// Interval at which an idle sink checks its stop flag.
 const LOOK_NS: u64 = 50_000_000;
-/// Enough for epoll to be used whatever the plan.
+/// A socket count high enough that the poller always uses epoll.
 const MANY: usize = 1 << 10;
 
 impl Server {
@@ -176,7 +176,7 @@ impl Server {
         Ok(())
     }
 
-    /// A client that breaks off, or speaks what the sink does not, is let go.
+    /// Serves one client. Drops the connection on an I/O error or an unsupported request.
     fn serve(&mut self, number: usize) -> anyhow::Result<()> {
         let Some(mut client) = self.clients.remove(&number) else {
             return Ok(());

@@ -1,5 +1,5 @@
-//! The generator, judged by a sink that stands still for 50 ms once. What is asserted holds on a busy
-//! machine too: the sink's own clock is the witness, and no request can be faster than its answer.
+//! Tests the load generator against a sink that stalls once for 50 ms. The assertions also hold on a busy machine: they
+//! compare with the sink's own timestamps, and a response cannot arrive before it is sent.
 
 use super::*;
 use crate::clock::SECOND_NS;
@@ -51,7 +51,7 @@ fn measured(pace: Pace, acks: i16, wait: Wait) -> (Outcome, Witness) {
     (outcome, sink.stop().unwrap())
 }
 
-/// Stamps that lie within the stall.
+/// Returns the number of records scheduled during the stall.
 fn meant_during_the_stall(witness: &Witness) -> u64 {
     let (began, ended) = witness.stalled.unwrap();
     witness
@@ -67,18 +67,18 @@ fn an_open_loop_reports_a_planted_stall_at_its_true_percentile() {
     assert_eq!(
         outcome.latency.len(),
         3 * RATE / 2,
-        "each request that was due has been measured"
+        "every scheduled request must be measured"
     );
     assert_eq!(outcome.unanswered, 0);
-    // Fifty requests were due while nothing moved: one each millisecond, the schedule did not stop.
+    // The schedule continues during the stall: fifty requests were due, one per millisecond.
     assert!(meant_during_the_stall(&witness) >= 49);
-    // Half of them waited for at least 25 ms; none of that is lost.
+    // Half of those requests waited at least 25 ms, and all must be recorded.
     assert!(outcome.latency.count_from(25_000_000) >= 24);
     assert!(
         outcome.latency.us(0.99) > 30_000.0,
         "15 of 1500 requests are beyond p99"
     );
-    // Against the truth: what the sink knows of the same requests.
+    // Compare with the latencies that the sink observed for the same requests.
     let mut truth = Times::default();
     witness
         .answered
@@ -87,7 +87,7 @@ fn an_open_loop_reports_a_planted_stall_at_its_true_percentile() {
     for part in [0.5, 0.9, 0.99, 0.999, 1.0] {
         assert!(
             outcome.latency.ns(part) >= truth.ns(part),
-            "an answer cannot come before it was given"
+            "the client cannot see lower latency than the sink"
         );
     }
 }
@@ -97,12 +97,12 @@ fn a_closed_loop_would_have_hidden_it() {
     let (outcome, witness) = measured(Pace::Closed { depth: 1 }, -1, Wait::Park);
     assert!(
         meant_during_the_stall(&witness) <= 1,
-        "it sends nothing while it waits"
+        "a closed loop sends nothing during the stall"
     );
     assert!(outcome.latency.max_us() >= 50_000.0);
     assert!(
         outcome.latency.len() > 100,
-        "one request of all these is not in its p99"
+        "with over 100 requests, one slow request does not affect p99"
     );
 }
 
@@ -113,7 +113,7 @@ fn a_schedule_is_kept_when_nothing_is_answered() {
     assert_eq!(
         witness.answered.len() as u64,
         3 * RATE / 2,
-        "acks=0 sends all the same"
+        "all requests must be sent with acks=0"
     );
     assert_eq!(outcome.latency.len(), 0);
 }

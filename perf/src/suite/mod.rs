@@ -1,4 +1,4 @@
-//! The rows of the suites: what is measured, in the words of the report.
+//! Scenario definitions for the benchmark suites. Each scenario is one row of the report.
 
 mod references;
 mod rows;
@@ -13,32 +13,32 @@ use crate::poller::Wait;
 
 pub(crate) use rows::rows;
 
-/// How much of it.
+/// The size of a suite.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Extent {
-    /// At most 8 minutes: every row twice, for seconds.
+    /// At most 8 minutes: every scenario twice, for a few seconds.
     Quick,
-    /// At most an hour: every row on either core, with clients that spin and that sleep.
+    /// At most an hour: every scenario on both cores, with busy-polling and blocking clients.
     Full,
 }
 
-/// What stands behind an acknowledgement of the broker that is measured.
+/// The type of broker under test, which determines what an acknowledgement guarantees.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Kind {
-    /// acks=all is durable.
+    /// Tailwater: acks=all writes are durable.
     Tailwater,
-    /// With one replica and default settings nothing is synced.
+    /// Apache Kafka with one replica and default settings: writes are not fsynced.
     Kafka,
-    /// Whatever its configuration says.
+    /// Another broker: durability depends on its configuration.
     Other,
 }
 
-/// One row.
+/// One benchmark scenario.
 #[derive(Clone, Debug)]
 pub(crate) struct Row {
-    /// Of letters, digits and dashes: a file's name.
+    /// Used as a file name: only letters, digits and dashes.
     pub(crate) id: String,
     pub(crate) suite: &'static str,
     pub(crate) title: String,
@@ -46,7 +46,7 @@ pub(crate) struct Row {
     pub(crate) work: Work,
 }
 
-/// Where the broker is, and how clients wait: `full` has each row in all of these.
+/// The broker's core and the clients' wait mode. The `full` suite runs each scenario with every combination.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Seat {
     pub(crate) on: Core,
@@ -54,13 +54,13 @@ pub(crate) struct Seat {
 }
 
 impl Seat {
-    /// The one that charts are of.
+    /// The layout shown in charts.
     pub(crate) const USUAL: Seat = Seat {
         on: Core::Broker,
         wait: Wait::Spin,
     };
 
-    /// The seat of each round. A broker that runs already stays where it is.
+    /// Returns the layout of a round. A broker that the run did not start is never moved to the other core.
     pub(crate) fn of_round(extent: Extent, starts_broker: bool, round: usize) -> Self {
         if extent == Extent::Quick {
             return Self::USUAL;
@@ -79,17 +79,17 @@ impl Seat {
 }
 
 impl Row {
-    /// The row as it is measured there.
+    /// Returns this scenario adapted to the given layout.
     pub(crate) fn at(mut self, seat: Seat) -> Self {
         if seat.on == Core::Client {
             self.id.push_str(Self::OTHER);
             self.title
-                .push_str("; broker and client have changed cores");
+                .push_str("; broker and client cores swapped");
         }
         if let Some(load) = self.work.load_mut().filter(|_| seat.wait == Wait::Park) {
             load.wait = Wait::Park;
             self.id.push_str(Self::PARKED);
-            self.title.push_str("; clients sleep");
+            self.title.push_str("; blocking clients");
         }
         self
     }
@@ -97,61 +97,61 @@ impl Row {
     const OTHER: &str = "-other";
     const PARKED: &str = "-parked";
 
-    /// Whether a row of that name is of the usual seat.
+    /// Returns whether the scenario with this id uses the default layout.
     pub(crate) fn is_usual(id: &str) -> bool {
         !id.ends_with(Self::OTHER) && !id.ends_with(Self::PARKED)
     }
 
-    /// How long it is measured, if others are for `slice`.
+    /// Returns the scenario's duration, given the standard duration `slice`.
     pub(crate) fn lasts(&self, slice: Duration) -> Duration {
         let load = self.work.load();
         slice * load.map_or(1, |load| load.times_as_long)
     }
 }
 
-/// What a row does.
+/// The action that a scenario performs.
 #[derive(Clone, Debug)]
 pub(crate) enum Work {
-    /// A load on the broker.
+    /// A load on the broker under test.
     Load(Workload),
-    /// The same on `discard`, the client's ceiling.
+    /// A load on the `discard` sink, to measure the client's upper limit.
     Discard(Workload),
-    /// O_DIRECT write of 4 KiB and fdatasync by a thread on the broker's core, while the client's spins, or
-    /// on the client's.
+    /// A 4 KiB O_DIRECT write and fdatasync, either on the broker's core while the client's core busy-polls, or on the
+    /// client's core.
     RawDisk { on: Core },
-    /// A durable write of 4 KiB by the broker's engine on its core, with no broker above it.
+    /// A durable 4 KiB write through the broker's I/O engine alone, on the broker's core.
     EngineDisk { wait: Wait },
-    /// O_DIRECT write of what is due of `rate` records a second, and fdatasync, while the client's core
-    /// spins.
+    /// Group commit of `rate` records per second with O_DIRECT writes and fdatasync, while the client's core
+    /// busy-polls.
     RawDiskAt { rate: u64 },
-    /// A round trip of a KiB and a short answer over the loopback.
+    /// A loopback round trip with a 1 KiB request and a short response.
     RoundTrip { wait: Wait },
-    /// O_DIRECT reads of a MiB, one after the other.
+    /// Sequential 1 MiB O_DIRECT reads.
     DirectReads,
-    /// A stream over the loopback, both sides spinning.
+    /// A loopback TCP stream with both sides busy-polling.
     Loopback,
-    /// A message from one shard to another, both spinning: half of a call's round trip.
+    /// A one-way cross-shard message (half of a call's round trip) with both shards busy-polling.
     Hop,
-    /// A producer that is not ours, as it comes, as fast as it goes.
+    /// A third-party producer with default settings, at maximum throughput.
     Client { client: Client, on: On },
-    /// A load on a real Kafka of one node on the broker's core, warmed up before.
+    /// A load on a warmed-up single-node Kafka on the broker's core.
     Kafka(Workload),
-    /// Redis, appendfsync always.
+    /// SET commands on Redis with `appendfsync always`.
     Redis,
-    /// A load on a second broker that was started here, with `--poll spin`.
+    /// A load on a second broker, started with `--poll spin`.
     Spinning(Workload),
-    /// A broker is started on an empty directory.
+    /// Broker startup on an empty directory.
     Start,
-    /// The broker is killed under load and started again: only of a broker that was started here.
+    /// A broker restart after a kill under load. Requires `--broker`.
     Restart,
-    /// A load on a broker of its own, started for the row as it says.
+    /// A load on a broker started for this scenario only.
     Own { start: Own, load: Workload },
-    /// A producer that is not ours on such a broker.
+    /// A third-party producer on a broker started for this scenario only.
     OwnClient { start: Own, client: Client },
 }
 
 impl Work {
-    /// The load of our generator, if it is one.
+    /// Returns the workload, if the scenario uses the built-in load generator.
     pub(crate) fn load(&self) -> Option<&Workload> {
         match self {
             Work::Load(load)
@@ -175,14 +175,14 @@ impl Work {
     }
 }
 
-/// A producer that is not ours.
+/// A third-party producer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Client {
     Librdkafka,
     Java,
 }
 
-/// What it produces to.
+/// The server that a third-party producer sends to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum On {
     Broker,
@@ -190,23 +190,24 @@ pub(crate) enum On {
     Kafka,
 }
 
-/// Which of the two cores.
+/// The broker's core or the client's core.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Core {
     Broker,
     Client,
 }
 
-/// Of a broker whose rows are all write-cached: they are answered from memory that outlives it.
+/// Flags for a broker that runs only `write.caching` scenarios: writes are acknowledged from memory that outlives the
+/// process.
 pub(crate) const STAGED: &[&str] = &["--staging-dir", "/dev/shm"];
 
-/// Segments of 16 MiB, of which retention keeps about as much: a row fails unless it has deleted some.
+/// Topic configuration with 16 MiB segments and 16 MiB retention. The scenario fails if retention deletes nothing.
 pub(crate) const ROLLING: &[(&str, &str)] = &[
     ("segment.bytes", "16777216"),
     ("retention.bytes", "16777216"),
 ];
 
-/// How a broker of a row's own is started.
+/// Options for a broker that is started for a single scenario.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Own {
     pub(crate) shards: usize,
@@ -215,7 +216,7 @@ pub(crate) struct Own {
     pub(crate) flags: &'static [&'static str],
 }
 
-/// A load, as far as a row decides it.
+/// The load parameters that a scenario defines.
 #[derive(Clone, Debug)]
 pub(crate) struct Workload {
     pub(crate) partitions: usize,
@@ -227,29 +228,28 @@ pub(crate) struct Workload {
     pub(crate) tail_readers: usize,
     pub(crate) configs: &'static [(&'static str, &'static str)],
     pub(crate) beside: Beside,
-    /// So many times as long as other rows.
+    /// Duration as a multiple of the standard scenario duration.
     pub(crate) times_as_long: u32,
 }
 
-/// What goes on beside the producers.
+/// Consumer load that runs concurrently with the producers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Beside {
     Nothing,
-    /// Another topic, of so many MiB, is read from its begin again and again, as fast as it goes.
+    /// A consumer repeatedly reads a separate topic of `mib` MiB from the start, as fast as possible.
     Backfill {
         mib: u64,
-        /// They exceed what the broker keeps in memory, so that they come from the disk: where they
-        /// do not, the row is absent.
+        /// The data exceeds the broker's cache and must be read from disk. The scenario fails if it is not.
         from_disk: bool,
     },
-    /// The topic itself has so many MiB already, which a reader has yet to read.
+    /// The main topic starts with a backlog of `mib` MiB, which a consumer drains.
     Backlog {
         mib: u64,
     },
 }
 
 impl Workload {
-    /// One connection in a closed loop, 1 KiB, acks=all, one partition, spinning.
+    /// Returns the base workload: one busy-polling connection in a closed loop, 1 KiB records, acks=all, one partition.
     pub(crate) fn plain() -> Self {
         Self {
             partitions: 1,
@@ -270,7 +270,7 @@ impl Workload {
         }
     }
 
-    /// Sixteen connections, so many requests a second.
+    /// Returns an open-loop workload of `rate` requests per second over 16 connections.
     pub(crate) fn at(rate: u64) -> Self {
         Self {
             connections: 16,
@@ -279,24 +279,24 @@ impl Workload {
         }
     }
 
-    /// Whether anybody consumes.
+    /// Returns whether the workload has a consumer.
     pub(crate) fn reads(&self) -> bool {
         self.tail_readers > 0 || self.beside != Beside::Nothing
     }
 
-    /// Whether retention is to delete while it runs.
+    /// Returns whether retention should delete segments during the workload.
     pub(crate) fn is_deleted_from(&self) -> bool {
         self.configs
             .iter()
             .any(|(key, _)| *key == "retention.bytes")
     }
 
-    /// What an acknowledgement of it survives.
+    /// Returns the failures that an acknowledged write survives, as text for the report.
     pub(crate) fn survives(&self, kind: Kind) -> &'static str {
         let has = |key: &str| self.configs.iter().any(|(name, _)| *name == key);
         match (kind, self.acks) {
             (_, 0) => "nothing is acknowledged",
-            (Kind::Other, _) => "what that broker's configuration says",
+            (Kind::Other, _) => "depends on the broker's configuration",
             (Kind::Kafka, _) if has("flush.messages") => "power loss",
             (Kind::Kafka, _) => "kill -9, not power loss",
             (Kind::Tailwater, -1) if !has("write.caching") => "power loss",

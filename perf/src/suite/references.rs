@@ -1,4 +1,4 @@
-//! The rows of what disk, loopback and Redis do by themselves.
+//! Baseline scenarios: raw disk, loopback and Redis.
 
 use super::rows::{NOTHING, POWER};
 use super::{Core, Extent, Row, Work};
@@ -14,37 +14,37 @@ fn reference(id: &str, title: &str, survives: &'static str, work: Work) -> Row {
     }
 }
 
-/// The disk by itself.
+/// Returns the raw disk scenarios.
 pub(super) fn disk(extent: Extent) -> Vec<Row> {
     let row = reference;
     let mut rows = vec![
         row(
             "raw-disk",
-            "the disk: 4 KiB O_DIRECT + fdatasync, a blocking thread on the broker's core, client's core spinning",
+            "raw disk: 4 KiB O_DIRECT + fdatasync, a blocking thread on the broker's core, client's core busy-polling",
             POWER,
             Work::RawDisk { on: Core::Broker },
         ),
         row(
             "engine-disk-park",
-            "the disk: the same by the broker's engine alone, which sleeps",
+            "raw disk: durable 4 KiB write through the I/O engine alone, blocking",
             POWER,
             Work::EngineDisk { wait: Wait::Park },
         ),
         row(
             "engine-disk-spin",
-            "the disk: the same by the broker's engine alone, which spins",
+            "raw disk: durable 4 KiB write through the I/O engine alone, busy-polling",
             POWER,
             Work::EngineDisk { wait: Wait::Spin },
         ),
         row(
             "raw-disk-5000",
-            "the disk: what is due of 5,000/s in one O_DIRECT write + fdatasync, client's core spinning",
+            "raw disk: group commit of 5,000 records/s, O_DIRECT write + fdatasync, client's core busy-polling",
             POWER,
             Work::RawDiskAt { rate: 5000 },
         ),
         row(
             "direct-reads",
-            "the disk: O_DIRECT reads of a MiB, one after the other",
+            "raw disk: sequential 1 MiB O_DIRECT reads",
             NOTHING,
             Work::DirectReads,
         ),
@@ -52,7 +52,7 @@ pub(super) fn disk(extent: Extent) -> Vec<Row> {
     if extent == Extent::Quick {
         rows.push(row(
             "raw-disk-client-core",
-            "the disk on the client's core",
+            "raw disk on the client's core",
             POWER,
             Work::RawDisk { on: Core::Client },
         ));
@@ -60,13 +60,13 @@ pub(super) fn disk(extent: Extent) -> Vec<Row> {
     rows
 }
 
-/// Loopback and Redis.
+/// Returns the loopback and Redis scenarios.
 pub(super) fn others() -> Vec<Row> {
     let row = reference;
     vec![
         row(
             "tcp-spin",
-            "TCP round trip, 1 KiB, both sides spin",
+            "TCP round trip, 1 KiB, both sides busy-poll",
             NOTHING,
             Work::RoundTrip { wait: Wait::Spin },
         ),
@@ -78,7 +78,7 @@ pub(super) fn others() -> Vec<Row> {
         ),
         row(
             "loopback",
-            "the loopback: a stream, both sides spin",
+            "loopback TCP stream, both sides busy-poll",
             NOTHING,
             Work::Loopback,
         ),

@@ -1,4 +1,4 @@
-//! Which rows there are.
+//! The list of scenarios.
 
 use super::references;
 use super::{Beside, Core, Extent, Kind, Own, ROLLING, Row, STAGED, Seat, Work, Workload};
@@ -6,12 +6,11 @@ use crate::frames::Shape;
 use crate::load::Pace;
 use crate::poller::Wait;
 
-/// Durable by itself.
+/// Durability label for writes that are fsynced before they are acknowledged.
 pub(super) const POWER: &str = "power loss";
-pub(super) const NOTHING: &str = "nothing is kept";
+pub(super) const NOTHING: &str = "n/a (nothing is stored)";
 
-/// All rows, in the order in which a round takes them. Rows that start the broker themselves need its
-/// binary.
+/// Returns all scenarios in round order. Those that start their own broker are included only if `starts_broker` is set.
 pub(crate) fn rows(extent: Extent, kind: Kind, starts_broker: bool) -> Vec<Row> {
     let mut rows = references::disk(extent);
     rows.extend(references::others());
@@ -51,7 +50,7 @@ pub(crate) fn rows(extent: Extent, kind: Kind, starts_broker: bool) -> Vec<Row> 
     ));
     rows.push(discarded(
         "discard-batched",
-        "discard: 4 connections, 5 in flight, 64 records a batch",
+        "discard: 4 connections, 5 in flight, 64 records per batch",
         batched(),
     ));
     rows.extend(kafka());
@@ -84,7 +83,7 @@ fn batched() -> Workload {
     }
 }
 
-/// A real Kafka beside the broker, as it comes and with the same promise.
+/// Returns the Kafka scenarios, with default settings and with `flush.messages=1` for equal durability.
 fn kafka() -> Vec<Row> {
     let flushed: &[(&str, &str)] = &[("flush.messages", "1")];
     let with = |id: &str, title: &str, work: Workload| Row {
@@ -106,7 +105,7 @@ fn kafka() -> Vec<Row> {
         ),
         with(
             "rate-1000",
-            "1,000/s, one reader",
+            "1,000/s, one consumer",
             Workload {
                 tail_readers: 1,
                 ..Workload::at(1000)
@@ -135,7 +134,7 @@ fn latency(extent: Extent, kind: Kind, load: Add<'_>) {
             wait: Wait::Park,
             ..plain()
         };
-        load("wait", "park", &format!("{title}, client sleeps"), sleeping);
+        load("wait", "park", &format!("{title}, blocking client"), sleeping);
     }
     if kind == Kind::Tailwater {
         let caching = &[("write.caching", "true")];
@@ -151,7 +150,7 @@ fn latency(extent: Extent, kind: Kind, load: Add<'_>) {
         load(
             "tail",
             "caching",
-            "write.caching, 2,000/s, one reader",
+            "write.caching, 2,000/s, one consumer",
             Workload {
                 configs: caching,
                 tail_readers: 1,
@@ -163,7 +162,7 @@ fn latency(extent: Extent, kind: Kind, load: Add<'_>) {
         load(
             "acks",
             id,
-            &format!("acks={id}, 2,000/s, one reader"),
+            &format!("acks={id}, 2,000/s, one consumer"),
             Workload {
                 acks,
                 tail_readers: 1,
@@ -214,13 +213,14 @@ fn shapes(load: Add<'_>) {
     load(
         "batched",
         "64",
-        "4 connections, 5 in flight, 64 records a batch",
+        "4 connections, 5 in flight, 64 records per batch",
         batched(),
     );
     keys(load);
 }
 
-/// What a producer with keys makes of 32 records: small batches, one for each partition they hash to.
+/// Adds scenarios that compare 32 keyed records in one batch with the small per-partition batches that key hashing
+/// produces.
 fn keys(load: Add<'_>) {
     let keyed = |records, batches| Shape {
         key_bytes: 16,
@@ -253,7 +253,7 @@ fn keys(load: Add<'_>) {
 fn readers(extent: Extent, load: Add<'_>) {
     let mib = if extent == Extent::Quick { 128 } else { 2048 };
     for tail_readers in [1, 8] {
-        let title = format!("2,000/s, {tail_readers} parked readers");
+        let title = format!("2,000/s, {tail_readers} long-polling consumers");
         load(
             "tail",
             &format!("{tail_readers}"),
@@ -267,7 +267,7 @@ fn readers(extent: Extent, load: Add<'_>) {
     load(
         "backfill",
         "without",
-        "5,000/s, nobody reads",
+        "5,000/s, no consumer",
         Workload::at(5000),
     );
     let beside = Beside::Backfill {
@@ -280,13 +280,13 @@ fn readers(extent: Extent, load: Add<'_>) {
         ..Workload::plain()
     };
     let title = format!(
-        "one reader of {mib} MiB, again and again; old data once they exceed the broker's memory"
+        "one consumer reading {mib} MiB repeatedly; from disk if that exceeds the broker's cache"
     );
     load("consume", "alone", &title, alone);
     load(
         "backfill",
         "beside",
-        &format!("5,000/s beside a reader of {mib} old MiB"),
+        &format!("5,000/s with a consumer reading {mib} MiB of old data"),
         Workload {
             beside,
             ..Workload::at(5000)
@@ -304,7 +304,7 @@ fn readers(extent: Extent, load: Add<'_>) {
     );
 }
 
-/// 40 MB/s, so that segments roll, the log is recycled and retention deletes all the time.
+/// Adds 40 MB/s scenarios in which segments roll, the WAL is recycled and retention deletes continuously.
 fn rolls(extent: Extent, load: Add<'_>) {
     let shape = Shape {
         records: 20,
@@ -319,10 +319,10 @@ fn rolls(extent: Extent, load: Add<'_>) {
     load(
         "rolls",
         "large-segments",
-        "2,000 batches of 20 KiB a second, segments of the default size",
+        "2,000 batches of 20 KiB per second, default segment size",
         quiet.clone(),
     );
-    let title = "the same, long: segments of 16 MiB roll, retention keeps 16 MiB a partition";
+    let title = "the same load for longer, with 16 MiB segments and 16 MiB retention per partition";
     load(
         "rolls",
         "rolling",
@@ -335,7 +335,7 @@ fn rolls(extent: Extent, load: Add<'_>) {
     );
 }
 
-/// Rows of brokers of their own.
+/// Returns the scenarios that start their own broker.
 fn own(extent: Extent) -> Vec<Row> {
     let row = |id: String, suite, title: String, work| Row {
         id: format!("{suite}-{id}"),
@@ -371,7 +371,7 @@ fn own(extent: Extent) -> Vec<Row> {
     rows.push(row(
         "kill".to_owned(),
         "restart",
-        "kill -9 under load to the first answer, ms".to_owned(),
+        "kill -9 under load to first response, ms".to_owned(),
         Work::Restart,
     ));
     rows.extend(from_disk(extent));
@@ -389,7 +389,7 @@ fn own(extent: Extent) -> Vec<Row> {
         let mut spin = row(
             "caching-spin".to_owned(),
             "wait",
-            "write.caching, --staging-dir /dev/shm, closed loop, the broker spins".to_owned(),
+            "write.caching, --staging-dir /dev/shm, closed loop, broker busy-polls".to_owned(),
             Work::Own { start, load },
         );
         spin.survives = "kill -9, not power loss";
@@ -398,7 +398,7 @@ fn own(extent: Extent) -> Vec<Row> {
     rows
 }
 
-/// The broker on either core, with a client that spins and one that sleeps.
+/// Returns scenarios with the broker on each core, with a busy-polling and a blocking client.
 fn placement() -> Vec<Row> {
     let seats = (0..4).map(|round| Seat::of_round(Extent::Full, true, round));
     let row = |seat: Seat| {
@@ -423,7 +423,7 @@ fn placement() -> Vec<Row> {
     seats.map(row).collect()
 }
 
-/// Old data that no memory holds: of a broker that has little of it.
+/// Returns scenarios that read old data from disk, using a broker with little memory.
 fn from_disk(extent: Extent) -> Vec<Row> {
     let mib = if extent == Extent::Quick { 256 } else { 1024 };
     let beside = Beside::Backfill {
@@ -454,20 +454,20 @@ fn from_disk(extent: Extent) -> Vec<Row> {
         beside,
         ..Workload::at(5000)
     };
-    let title = format!("one reader of {mib} MiB from the disk");
+    let title = format!("one consumer reading {mib} MiB from the disk");
     vec![
         row("consume", "cold", title, NOTHING, alone),
         row(
             "backfill",
             "without-small",
-            "5,000/s, nobody reads".to_owned(),
+            "5,000/s, no consumer".to_owned(),
             POWER,
             Workload::at(5000),
         ),
         row(
             "backfill",
             "cold",
-            format!("5,000/s beside a reader of {mib} MiB from the disk"),
+            format!("5,000/s with a consumer reading {mib} MiB from the disk"),
             POWER,
             producing,
         ),

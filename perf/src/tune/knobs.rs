@@ -1,4 +1,4 @@
-//! What is turned, and what is measured at each of its positions.
+//! The tuning knobs, their values and the loads measured at each value.
 
 use tailwater_shards::Engine;
 
@@ -6,22 +6,22 @@ use crate::frames::Shape;
 use crate::load::Pace;
 use crate::suite::{Beside, Client, Core, Own, Work, Workload};
 
-/// Something that an operator, or a client, can set.
+/// A broker or client setting to sweep.
 pub(crate) struct Knob {
-    /// Of letters and dashes: part of files' names.
+    /// Used in file names: only letters and dashes.
     pub(crate) name: &'static str,
     pub(crate) title: &'static str,
     pub(crate) positions: Vec<Position>,
 }
 
-/// One value of it.
+/// One value of a knob.
 pub(crate) struct Position {
     pub(crate) label: &'static str,
-    /// The same kinds of load at each position, each a line of the chart.
+    /// The loads to measure, the same for every value of the knob. Each is a series in the chart.
     pub(crate) loads: Vec<Measured>,
 }
 
-/// A load, and what is drawn of it.
+/// A load and the metric to chart for it.
 pub(crate) struct Measured {
     pub(crate) load: &'static str,
     pub(crate) work: Work,
@@ -29,17 +29,17 @@ pub(crate) struct Measured {
     pub(crate) survives: &'static str,
 }
 
-/// What a chart shows.
+/// The metric that a chart shows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Draws {
-    /// p50 and p99.
+    /// p50 and p99 latency.
     Latency,
-    /// A single figure.
+    /// The named scalar metric.
     Fact(&'static str),
 }
 
 impl Draws {
-    /// As the chart's title has it.
+    /// Returns the unit for the chart's title.
     pub(crate) fn unit(self) -> &'static str {
         match self {
             Draws::Latency => "us",
@@ -50,11 +50,11 @@ impl Draws {
 
 const POWER: &str = "power loss";
 const KILL: &str = "kill -9, not power loss";
-const NOTHING: &str = "nothing is kept";
+const NOTHING: &str = "n/a (nothing is stored)";
 const CACHING: &[(&str, &str)] = &[("write.caching", "true")];
 const RECORDS: Draws = Draws::Fact("records/s");
 
-/// All of them.
+/// Returns all knobs.
 pub(crate) fn knobs() -> Vec<Knob> {
     vec![
         shards(),
@@ -101,7 +101,7 @@ fn on(start: Own, load: &'static str, workload: Workload) -> Measured {
     }
 }
 
-/// As much as goes.
+/// Builds a maximum-throughput load, charted in records per second.
 fn at_full_speed(start: Own, load: &'static str, workload: Workload) -> Measured {
     Measured {
         draws: RECORDS,
@@ -197,10 +197,10 @@ fn core() -> Knob {
     };
     Knob {
         name: "core",
-        title: "the broker's core: which one takes the disk's interrupts says the page's head",
+        title: "the broker's core (the page header shows which core handles disk interrupts)",
         positions: vec![
             position("--broker-cpus", Core::Broker),
-            position("the client's", Core::Client),
+            position("the client's core", Core::Client),
         ],
     }
 }
@@ -285,7 +285,8 @@ fn engine() -> Knob {
     }
 }
 
-/// The broker commits what has come, 512 KiB at most: how much that is, the client's batches decide.
+/// Sweeps the client's batch size. The broker writes whatever has arrived, up to 512 KiB, so the client's batches
+/// determine the size of a WAL batch.
 fn batch() -> Knob {
     let position = |label, records| Position {
         label,
@@ -293,7 +294,7 @@ fn batch() -> Knob {
     };
     Knob {
         name: "batch",
-        title: "records of 1 KiB in a client's batch: what a commit holds",
+        title: "records of 1 KiB per client batch, which sets the WAL batch size",
         positions: vec![
             position("1", 1),
             position("4", 4),
@@ -304,7 +305,7 @@ fn batch() -> Knob {
     }
 }
 
-/// And how many of them are there at once, the client's depth.
+/// Sweeps the client's requests in flight, which determine how many requests share a WAL batch.
 fn in_flight() -> Knob {
     let position = |label, depth| Position {
         label,
@@ -321,7 +322,7 @@ fn in_flight() -> Knob {
     };
     Knob {
         name: "in-flight",
-        title: "requests in flight on each of 16 connections: how many a commit takes",
+        title: "requests in flight on each of 16 connections, which share WAL batches",
         positions: vec![
             position("1", 1),
             position("2", 2),
@@ -337,12 +338,12 @@ fn commit_size() -> Knob {
         loads: vec![at_full_speed(own(flags), BATCHED, batched(64))],
     };
     Knob {
-        name: "commit-size",
-        title: "--commit-size, with 64 records of 1 KiB in a batch",
+        name: "wal-batch-size",
+        title: "--wal-batch-size, with 64 records of 1 KiB in a batch",
         positions: vec![
-            position("64KiB", &["--commit-size", "64KiB"]),
-            position("256KiB", &["--commit-size", "256KiB"]),
-            position("512KiB", &["--commit-size", "512KiB"]),
+            position("64KiB", &["--wal-batch-size", "64KiB"]),
+            position("256KiB", &["--wal-batch-size", "256KiB"]),
+            position("512KiB", &["--wal-batch-size", "512KiB"]),
         ],
     }
 }
@@ -356,12 +357,12 @@ fn commits_in_flight() -> Knob {
         ],
     };
     Knob {
-        name: "commits-in-flight",
-        title: "--commits-in-flight",
+        name: "wal-max-in-flight",
+        title: "--wal-max-in-flight",
         positions: vec![
-            position("1", &["--commits-in-flight", "1"]),
-            position("2", &["--commits-in-flight", "2"]),
-            position("4", &["--commits-in-flight", "4"]),
+            position("1", &["--wal-max-in-flight", "1"]),
+            position("2", &["--wal-max-in-flight", "2"]),
+            position("4", &["--wal-max-in-flight", "4"]),
         ],
     }
 }
@@ -385,7 +386,7 @@ fn memory() -> Knob {
     let position = |label, flags| Position {
         label,
         loads: vec![Measured {
-            load: "a reader of 256 MiB, again and again",
+            load: "one consumer reading 256 MiB, repeatedly",
             work: Work::Own {
                 start: own(flags),
                 load: Workload {
@@ -457,7 +458,7 @@ mod tests {
                 assert_eq!(position.loads.len(), first.len(), "{}", knob.name);
                 for (load, as_first) in pairs {
                     assert_eq!(load.load, as_first.load);
-                    assert_eq!(load.draws, first[0].draws, "one chart, one axis");
+                    assert_eq!(load.draws, first[0].draws, "all loads of a knob must chart the same metric");
                 }
             }
         }

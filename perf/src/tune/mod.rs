@@ -1,5 +1,5 @@
-//! `tune`: one curve for each knob, made by one command: a broker is started anew for each position,
-//! rounds are interleaved, and a table and a chart are written for each knob.
+//! The `tune` subcommand: sweeps each knob in interleaved rounds, with a new broker for each value, and writes a table
+//! and a chart per knob.
 
 mod knobs;
 
@@ -14,21 +14,21 @@ use crate::store::{self, Configuration, Merged, Scratch, Store, build_of, own_bu
 use crate::suite::Row;
 use knobs::{Draws, Knob, knobs};
 
-/// What to turn.
+/// Options of a `tune` run.
 pub(crate) struct TunePlan {
     pub(crate) broker: PathBuf,
     pub(crate) broker_flags: Vec<String>,
     pub(crate) out: PathBuf,
-    /// The first is the usual one; more shards than one go round on all of them.
+    /// A single shard runs on the first CPU. Multiple shards are assigned round-robin to all of them.
     pub(crate) broker_cpus: Vec<usize>,
     pub(crate) client_cpus: Vec<usize>,
     pub(crate) rounds: usize,
     pub(crate) slice: Duration,
-    /// Only knobs whose names hold this.
+    /// Only knobs whose name contains this text are swept.
     pub(crate) only: String,
 }
 
-/// Measures what is not there yet, and writes the page.
+/// Runs the missing measurements and writes the report.
 pub(crate) fn run(plan: TunePlan) -> anyhow::Result<()> {
     std::fs::create_dir_all(&plan.out)?;
     let machine = Machine::describe(&plan.out)?;
@@ -83,7 +83,7 @@ fn lab_plan(plan: &TunePlan, scratch: PathBuf) -> anyhow::Result<LabPlan> {
     })
 }
 
-/// Where a load at a position is kept.
+/// Returns the result id of one load at one value of a knob.
 fn id(knob: &Knob, position: usize, load: usize) -> String {
     format!("{}-{position}-{load}", knob.name)
 }
@@ -109,7 +109,7 @@ fn write(
     machine: &Machine,
 ) -> anyhow::Result<()> {
     let merged = store::merge(&store.records()?)?;
-    let mut page = Page::new("What each knob does");
+    let mut page = Page::new("Tuning knobs");
     page.facts(&[
         ("machine", machine.line()),
         ("broker", configuration.against.clone()),
@@ -129,9 +129,8 @@ fn write(
         ),
     ]);
     page.text(
-        "Each position is a broker of its own, started for it. Times are microseconds from when a request \
-         was meant to be sent; rounds are merged as histograms, other figures are the median of the rounds, \
-         with their range.",
+        "A new broker is started for each value. Latencies are in microseconds from the scheduled send time, with \
+         the histograms of all rounds merged. Other metrics are the median of the rounds, with their range.",
     );
     for knob in knobs {
         page.heading(knob.title);
@@ -151,7 +150,7 @@ fn write(
 fn chart(knob: &Knob, merged: &[Merged]) -> Chart {
     let labels = knob.positions.iter().map(|position| position.label);
     let Some(first) = knob.positions.first() else {
-        unreachable!("a knob has positions");
+        unreachable!("a knob has at least one value");
     };
     let draws = first.loads.first().map_or(Draws::Latency, |it| it.draws);
     let mut lines = Vec::new();

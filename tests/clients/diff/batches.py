@@ -1,4 +1,4 @@
-"""Record batches of version 2, right and wrong ones."""
+"""Builds valid and invalid record batches (message format v2)."""
 import struct
 
 TABLE = []
@@ -36,7 +36,7 @@ def record(i, timestamp_delta, key, value, headers=()):
 
 
 def zstd(data):
-    """A zstd frame of one block that is stored, not compressed: at most 255 bytes."""
+    """Returns a zstd frame with one raw (uncompressed) block of at most 255 bytes."""
     header = struct.pack("<IBB", 0xFD2FB528, 0x20, len(data))
     return header + (len(data) << 3 | 1).to_bytes(3, "little") + data
 
@@ -55,7 +55,7 @@ def batch(
     step=1,
     base_offset=0,
 ):
-    """One batch holding `values`, a millisecond apart; the keywords make it a wrong one."""
+    """Returns a batch of `values` with timestamps `step` ms apart. The keyword arguments can make it invalid."""
     if records is None:
         records = b"".join(record(i, i * step, b"k%d" % i, v) for i, v in enumerate(values))
     n = len(values)
@@ -79,8 +79,9 @@ HEAD = struct.Struct(">qiibIhiqqqhii")
 
 
 def parsed(data):
-    """The transactional and control batches of `data` by their fields, without times and checksums; the others as
-    their bytes."""
+    """Splits `data` into batches. Transactional and control batches are returned as fields without timestamps and
+    checksums, and all others as bytes.
+    """
     found, at = [], 0
     while len(data) - at >= HEAD.size:
         head = HEAD.unpack_from(data, at)

@@ -1,13 +1,13 @@
-"""One request, and what is done to its bytes."""
+"""A differential test case: one request, and an optional corruption of its encoded body."""
 
 
 class Case:
-    def __init__(self, name, value, damage=None, versions=None, good=False, patience=10, again=False, after=None):
-        self.patience = patience  # seconds to wait for an answer
-        self.name, self.value, self.damage, self.good = name, value, damage, good
+    def __init__(self, name, value, corrupt=None, versions=None, good=False, timeout_s=10, retry=False, after=None):
+        self.timeout_s = timeout_s  # seconds to wait for the response
+        self.name, self.value, self.corrupt, self.good = name, value, corrupt, good
         self.versions = versions or (0, 99)
-        self.again = again  # ask again while transactions are concurrent, as clients do
-        self.after = after  # what to compare besides the answer, as a function of version and broker
+        self.retry = retry  # retry on CONCURRENT_TRANSACTIONS, as clients do
+        self.after = after  # function of (version, broker) that returns extra state to compare
 
 
 def good(name, value, **more):

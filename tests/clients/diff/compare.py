@@ -1,4 +1,4 @@
-"""Two brokers, the same requests, what differs: masks, deliberate differences, the matrix."""
+"""Sends the same requests to two brokers and compares the responses, allowing for masks and intended differences."""
 import re
 import uuid
 from pathlib import Path
@@ -16,77 +16,77 @@ SECTIONS = {"general": cases, "groups": groups, "transactions": transactions, "s
 
 
 class Broker:
-    """One of the two, and what the cases need to know of it."""
+    """A connection to one of the two brokers, with the per-broker state that the cases need."""
 
     def __init__(self, name, address, apis):
         self.name, self.address, self.apis = name, address, apis
         self.connection = None
-        self.helper = self  # who prepares a case
+        self.helper = self  # the Broker used to set up a case
         self.ids = {}
-        self.producers = {}  # what to call producer ids, which each broker counts for itself
+        self.producers = {}  # producer ID -> label, because each broker allocates its own IDs
 
-    def call(self, key, version, value, damage=None, patience=20):
+    def call(self, key, version, value, corrupt=None, timeout_s=20):
         if self.connection is None:
             self.connection = Connection(self.address, self.apis)
-        self.connection.socket.settimeout(patience)
+        self.connection.socket.settimeout(timeout_s)
         try:
-            return self.connection.call(key, version, value, damage)
+            return self.connection.call(key, version, value, corrupt)
         except (Closed, Malformed):
             self.connection.close()
             self.connection = None
             raise
 
     def advertised(self):
-        answer = self.call(18, 0, {})
-        return {api["api_key"]: (api["min_version"], api["max_version"]) for api in answer["api_keys"]}
+        response = self.call(18, 0, {})
+        return {api["api_key"]: (api["min_version"], api["max_version"]) for api in response["api_keys"]}
 
     def id(self, topic):
         if topic not in self.ids:
-            answer = self.call(3, 12, {"topics": [{"name": topic}], "allow_auto_topic_creation": False})
-            found = answer["topics"][0]["topic_id"]
+            response = self.call(3, 12, {"topics": [{"name": topic}], "allow_auto_topic_creation": False})
+            found = response["topics"][0]["topic_id"]
             if found.int == 0:
                 return found
             self.ids[topic] = found
         return self.ids[topic]
 
-    def settle(self, topics):
-        """Waits until every topic has its leaders."""
+    def wait_for_leaders(self, topics):
+        """Waits until every partition of these topics has a leader."""
         wanted = [{"name": name} for name in topics]
 
         def have_leaders():
-            answer = self.call(3, 12, {"topics": wanted, "allow_auto_topic_creation": False})
-            return all(t["error_code"] == 0 and all(p["error_code"] == 0 for p in t["partitions"]) for t in answer["topics"])
+            response = self.call(3, 12, {"topics": wanted, "allow_auto_topic_creation": False})
+            return all(t["error_code"] == 0 and all(p["error_code"] == 0 for p in t["partitions"]) for t in response["topics"])
 
         wait_until(f"{self.name}: {topics} have leaders", have_leaders, 30)
 
     def name_ids(self):
-        """Learns the ids of all topics, so that answers can be compared by name."""
+        """Fetches all topic IDs, so that responses can be compared by topic name."""
         for topic in self.call(3, 12, {"topics": None})["topics"]:
             self.ids[topic["name"]] = topic["topic_id"]
 
     def outcome(self, key, version, case):
-        def asked(value):
-            answer = self.call(key, version, value, case.damage, case.patience)
-            return None if case.again and is_concurrent(answer) else answer
+        def attempt(value):
+            response = self.call(key, version, value, case.corrupt, case.timeout_s)
+            return None if case.retry and is_concurrent(response) else response
 
         try:
             value = case.value(version, self.helper)
-            answer = wait_until(f"{self.name}: {case.name} can be answered", lambda: asked(value))
+            response = wait_until(f"{self.name}: {case.name} is not blocked by a concurrent transaction", lambda: attempt(value))
             if case.after:
-                answer = {**answer, "after": case.after(version, self.helper)}
+                response = {**response, "after": case.after(version, self.helper)}
         except Closed:
             return {"closed": True}
         except Malformed as error:
             return {"malformed": str(error)}
-        if key == 19 and any(t.get("error_code") == 0 for t in answer["topics"]):
-            names = [t["name"] for t in answer["topics"] if t["error_code"] == 0]
+        if key == 19 and any(t.get("error_code") == 0 for t in response["topics"]):
+            names = [t["name"] for t in response["topics"] if t["error_code"] == 0]
             if "checked" not in names[0]:
-                self.settle(names)
-        return answer
+                self.wait_for_leaders(names)
+        return response
 
 
 def wait_until_ready(broker):
-    """Until it answers, and coordinates."""
+    """Waits until the broker responds to requests and can allocate producer IDs."""
 
     def is_ready():
         try:
@@ -100,32 +100,32 @@ def wait_until_ready(broker):
     wait_until(f"{broker.name} has started", is_ready)
 
 
-def is_concurrent(answer):
-    """Whether the last transaction has not ended everywhere, so that clients ask again."""
-    return any(path.endswith("error_code") and code == 51 for path, code in flat(answer))
+def is_concurrent(response):
+    """Returns whether the response contains CONCURRENT_TRANSACTIONS, which clients retry."""
+    return any(path.endswith("error_code") and code == 51 for path, code in flat(response))
 
 
 TIMES = ("last_timestamp", "transaction_start_time_ms")
 
 
-def normal(value, names, producers):
-    """Topic ids by their topic's name, producer ids by their transactional id; lists in an order of their own."""
+def normalize(value, names, producers):
+    """Normalizes a response: replaces topic IDs by names and producer IDs by transactional IDs, and sorts lists."""
     if isinstance(value, dict):
-        return {k: normal(told(k, v, producers), names, producers) for k, v in value.items()}
+        return {k: normalize(comparable(k, v, producers), names, producers) for k, v in value.items()}
     if isinstance(value, list):
-        return sorted((normal(v, names, producers) for v in value), key=repr)
+        return sorted((normalize(v, names, producers) for v in value), key=repr)
     if isinstance(value, uuid.UUID):
-        known = {0: "none", cases.NOBODY.int: "nobody"}
+        known = {0: "none", cases.UNKNOWN_TOPIC_ID.int: "unknown"}
         return f"id of {names.get(value) or known.get(value.int, 'something')}"
     return value
 
 
-def told(key, value, producers):
-    """What is compared of a field that is another number at each broker."""
+def comparable(key, value, producers):
+    """Returns a comparable form of a field whose value differs between brokers."""
     if key == "producer_id" and value >= 0:
         return producers.get(value, "another")
     if key in TIMES and value > 0:
-        return "a time"
+        return "a timestamp"
     if key == "records" and isinstance(value, bytes):
         return parsed(value)
     return value
@@ -135,7 +135,7 @@ KEYS = ("name", "topic", "topic_name", "partition_index", "index", "partition", 
 
 
 def labels(values):
-    """What to call a list's elements: by what names them, else by their place."""
+    """Returns a label for each list element: its identifying field if there is one, otherwise its index."""
     if all(isinstance(v, dict) for v in values):
         for key in KEYS:
             found = [v.get(key) for v in values]
@@ -145,7 +145,7 @@ def labels(values):
 
 
 def flat(value, path=""):
-    """Every leaf with its path; lists are compared in their sorted order."""
+    """Yields (path, value) for every leaf. Lists must already be sorted."""
     if isinstance(value, dict):
         for key, inner in value.items():
             yield from flat(inner, f"{path}.{key}" if path else key)
@@ -158,7 +158,7 @@ def flat(value, path=""):
 
 
 def rules(name):
-    """Lines of a list: columns parted by ' | '; '#' begins a comment."""
+    """Yields the rows of a rule file. Columns are separated by ' | ', and '#' starts a comment."""
     for line in (HERE / name).read_text(encoding="utf-8").splitlines():
         if line.strip() and not line.startswith("#"):
             yield [column.strip() for column in line.split(" | ")]
@@ -168,34 +168,34 @@ def bare(path):
     return re.sub(r"\[[^\]]*\]", "[]", path)
 
 
-class Judge:
+class Comparator:
     def __init__(self):
         self.masks = [(api, re.compile(path)) for api, path, _reason in rules("masks.txt")]
         for api, path in self.masks:
             assert not path.search("error_code"), f"{api}: error codes are never masked"
-        self.deliberate = [(api, re.compile(case), re.compile(path), reason) for api, case, path, reason in rules("differences.txt")]
+        self.intended = [(api, re.compile(case), re.compile(path), reason) for api, case, path, reason in rules("differences.txt")]
         self.used = set()
 
     def masked(self, api, path):
         return any(a in ("*", api) and p.fullmatch(bare(path)) for a, p in self.masks)
 
     def explained(self, api, case, path):
-        for i, (a, c, p, _) in enumerate(self.deliberate):
+        for i, (a, c, p, _) in enumerate(self.intended):
             if a in ("*", api) and c.fullmatch(case) and (p.fullmatch(bare(path)) or p.fullmatch(path)):
                 self.used.add(i)
                 return True
         return False
 
     def compare(self, api, case, theirs, ours):
-        """(unexplained, explained) differences, as lines."""
+        """Returns the (unexplained, explained) differences as lists of lines."""
         leaves = [dict(flat(self.without_masked(api, side, ""))) for side in (theirs, ours)]
-        bad, told = [], []
+        bad, explained = [], []
         for path in sorted(set(leaves[0]) | set(leaves[1])):
             a, b = leaves[0].get(path, "absent"), leaves[1].get(path, "absent")
             if a != b:
-                line = f"{path}: Kafka {a!r:.120}, here {b!r:.120}"
-                (told if self.explained(api, case, path) else bad).append(line)
-        return bad, told
+                line = f"{path}: Kafka {a!r:.120}, Tailwater {b!r:.120}"
+                (explained if self.explained(api, case, path) else bad).append(line)
+        return bad, explained
 
     def without_masked(self, api, value, path):
         if isinstance(value, dict):
@@ -207,13 +207,13 @@ class Judge:
 
 
 def run(kafka, ours, apis, verbose, wanted=None):
-    """Every case at every version, or those of one section; prints the matrix and counts the outcomes."""
-    judge = Judge()
+    """Runs every case (or one section) at every version, prints the matrix and returns the outcome counts."""
+    comparator = Comparator()
     advertised = ours.advertised()
     theirs_advertised = kafka.advertised()
     total = {"same": 0, "explained": 0, "different": 0}
     for key in sorted(set(advertised) - {key for section in SECTIONS.values() for key in section.CASES}):
-        print(f"{apis[key]['name']:26} is advertised and has no cases")
+        print(f"{apis[key]['name']:26} is advertised but has no cases")
         total["different"] += 1
     for title, section in SECTIONS.items():
         for broker in (kafka, ours):
@@ -221,53 +221,53 @@ def run(kafka, ours, apis, verbose, wanted=None):
         for key, own in section.CASES.items() if wanted in (None, title) else ():
             name = apis[key]["name"]
             if key not in advertised:
-                print(f"{name:26} not advertised here")
+                print(f"{name:26} is not advertised by Tailwater")
                 total["different"] += 1
                 continue
             first = max(advertised[key][0], min(apis[key]["request"]))
             last = min(advertised[key][1], theirs_advertised[key][1])
             for version in range(first, last + 1):
-                cell = run_cell(judge, kafka, ours, key, name, version, own, verbose)
+                cell = run_cell(comparator, kafka, ours, key, name, version, own, verbose)
                 for outcome, count in cell.items():
                     total[outcome] += count
-    for i, (api, case, path, _) in enumerate(judge.deliberate):
-        if i not in judge.used and not wanted:
-            print(f"note: no difference met the rule: {api} | {case} | {path}")
+    for i, (api, case, path, _) in enumerate(comparator.intended):
+        if i not in comparator.used and not wanted:
+            print(f"note: unused rule in differences.txt: {api} | {case} | {path}")
     return total
 
 
-def run_cell(judge, kafka, ours, key, name, version, own, verbose):
+def run_cell(comparator, kafka, ours, key, name, version, own, verbose):
     counts = {"same": 0, "explained": 0, "different": 0}
-    asked = [c for c in own if c.versions[0] <= version <= c.versions[1]]
-    damaged = [cases.Case(n, own[0].value, d) for n, d in cases.DAMAGED]
-    good_cases = sum(case.good for case in asked)
-    bad_cases = len(asked) - good_cases + len(damaged)
-    for case in asked + damaged:
+    selected = [c for c in own if c.versions[0] <= version <= c.versions[1]]
+    corrupted = [cases.Case(n, own[0].value, d) for n, d in cases.CORRUPTIONS]
+    good_cases = sum(case.good for case in selected)
+    bad_cases = len(selected) - good_cases + len(corrupted)
+    for case in selected + corrupted:
         outcomes = []
         for broker in (kafka, ours):
-            answer = broker.outcome(key, version, case)
+            response = broker.outcome(key, version, case)
             broker.name_ids()
-            outcomes.append(normal(answer, {v: k for k, v in broker.ids.items()}, broker.producers))
-        bad, told = judge.compare(name, case.name, *outcomes)
-        counts["different" if bad else "explained" if told else "same"] += 1
+            outcomes.append(normalize(response, {v: k for k, v in broker.ids.items()}, broker.producers))
+        bad, explained = comparator.compare(name, case.name, *outcomes)
+        counts["different" if bad else "explained" if explained else "same"] += 1
         for line in bad:
             print(f"  {name} v{version}, {case.name}: {line}")
         if verbose:
-            for line in told:
+            for line in explained:
                 print(f"  explained: {name} v{version}, {case.name}: {line}")
-    assert good_cases >= 1 and bad_cases >= 3, f"{name} v{version}: {good_cases} good cases, {bad_cases} bad"
+    assert good_cases >= 1 and bad_cases >= 3, f"{name} v{version}: too few cases: {good_cases} valid, {bad_cases} invalid"
     print(f"{name:26} v{version:<3} {counts['same']:3} same, {counts['explained']:2} explained, {counts['different']:2} different")
     return counts
 
 
-def changed_error(value):
-    """The same answer with its first error code one higher: what the comparison must notice."""
+def with_wrong_error_code(value):
+    """Returns the response with its first error code incremented, to check that the comparison detects it."""
     if isinstance(value, dict):
         out, done = {}, False
         for k, v in value.items():
-            out[k] = v + 1 if k == "error_code" and not done else v if done else changed_error(v)
+            out[k] = v + 1 if k == "error_code" and not done else v if done else with_wrong_error_code(v)
             done = done or out[k] != v
         return out
     if isinstance(value, list) and value:
-        return [changed_error(value[0])] + value[1:]
+        return [with_wrong_error_code(value[0])] + value[1:]
     return value

@@ -1,6 +1,6 @@
-"""The requests of groups, at every version: members of the classic protocol, and offsets.
+"""Differential test cases for the consumer group and offset APIs, at every version.
 
-Member ids are chosen by chance: a case that needs one asks for it first, at the broker that it is for.
+Member IDs are random, so a case that needs one first joins the group on the broker under test.
 """
 import struct
 import uuid
@@ -9,10 +9,10 @@ from case import Case as bad
 from case import good
 from waiting import wait_until
 
-NOBODY = uuid.UUID("11111111-2222-4333-8444-555555555555")
+UNKNOWN_TOPIC_ID = uuid.UUID("11111111-2222-4333-8444-555555555555")
 TOPIC = "d-log"
-LONG = 1_700_000  # ms: no session ends while the cases run
-SETTLED = "d-settled"  # a group of one member, with offsets
+LONG = 1_700_000  # ms: long enough that no session expires during the run
+STABLE_GROUP = "d-settled"  # a stable group with one member and committed offsets
 
 # ConsumerProtocolSubscription and ConsumerProtocolAssignment, version 0.
 SUBSCRIPTION = struct.pack(">hih", 0, 1, len(TOPIC)) + TOPIC.encode() + struct.pack(">i", -1)
@@ -28,12 +28,12 @@ def join_request(group, member="", kind="consumer", protocols=("range",), sessio
 
 
 def joined(ctx, group):
-    """A member that has joined: (generation, member id). Once a group and broker."""
+    """Joins the group, once per group and broker. Returns (generation, member ID)."""
     members = ctx.__dict__.setdefault("members", {})
     if group not in members:
-        answer = ctx.call(11, 3, join_request(group))
-        assert answer["error_code"] == 0, answer
-        members[group] = (answer["generation_id"], answer["member_id"])
+        response = ctx.call(11, 3, join_request(group))
+        assert response["error_code"] == 0, response
+        members[group] = (response["generation_id"], response["member_id"])
     return members[group]
 
 
@@ -41,8 +41,8 @@ def synced(ctx, group):
     generation, member = joined(ctx, group)
     done = ctx.__dict__.setdefault("synced", set())
     if group not in done:
-        answer = ctx.call(14, 3, sync_request(group, generation, member))
-        assert answer["error_code"] == 0, answer
+        response = ctx.call(14, 3, sync_request(group, generation, member))
+        assert response["error_code"] == 0, response
         done.add(group)
     return generation, member
 
@@ -54,8 +54,8 @@ def sync_request(group, generation, member, kind="consumer", name="range"):
     }  # fmt: skip
 
 
-def commit_request(ctx, group, generation=-1, member="", topic=TOPIC, partition=0, offset=3, note="note", known=None):
-    part = {"partition_index": partition, "committed_offset": offset, "committed_leader_epoch": 0, "committed_metadata": note}
+def commit_request(ctx, group, generation=-1, member="", topic=TOPIC, partition=0, offset=3, metadata="note", known=None):
+    part = {"partition_index": partition, "committed_offset": offset, "committed_leader_epoch": 0, "committed_metadata": metadata}
     return {
         "group_id": group, "generation_id_or_member_epoch": generation, "member_id": member, "retention_time_ms": -1,
         "topics": [{"name": topic, "topic_id": known or ctx.id(topic), "partitions": [part]}],
@@ -63,69 +63,69 @@ def commit_request(ctx, group, generation=-1, member="", topic=TOPIC, partition=
 
 
 def fetch_request(ctx, group, topics=((TOPIC, (0,)),), known=None, member=None, epoch=-1, stable=False):
-    asked = None
+    requested = None
     if topics is not None:
-        asked = [{"name": t, "topic_id": known or ctx.id(t), "partition_indexes": list(p)} for t, p in topics]
-    one = {"group_id": group, "member_id": member, "member_epoch": epoch, "topics": asked}
-    return {"group_id": group, "topics": asked, "groups": [one], "require_stable": stable}
+        requested = [{"name": t, "topic_id": known or ctx.id(t), "partition_indexes": list(p)} for t, p in topics]
+    one = {"group_id": group, "member_id": member, "member_epoch": epoch, "topics": requested}
+    return {"group_id": group, "topics": requested, "groups": [one], "require_stable": stable}
 
 
 def set_up(ctx):
-    """Waits until both have coordinators, and makes the group that the cases speak of."""
+    """Waits until all group coordinators have loaded, and creates the fixture group."""
 
-    def is_there():
-        if ctx.call(10, 3, {"key": SETTLED, "key_type": 0})["error_code"]:
+    def is_ready():
+        if ctx.call(10, 3, {"key": STABLE_GROUP, "key_type": 0})["error_code"]:
             return False
-        # While it loads, Kafka answers a heartbeat of anybody with 0.
-        # Fifty hashes in a row reach each coordinator.
+        # A loading Kafka coordinator responds to any heartbeat with error code 0.
+        # Fifty group IDs with consecutive hashes cover every coordinator partition.
         beats = ({"group_id": f"d-probe-{chr(65 + i)}", "generation_id": 1, "member_id": "x"} for i in range(50))
         return all(ctx.call(12, 3, beat)["error_code"] not in (0, 14, 15, 16) for beat in beats)
 
-    wait_until(f"{ctx.name} has a coordinator", is_there)
-    generation, member = synced(ctx, SETTLED)
-    ctx.call(8, 9, commit_request(ctx, SETTLED, generation, member))
+    wait_until(f"{ctx.name} has a coordinator", is_ready)
+    generation, member = synced(ctx, STABLE_GROUP)
+    ctx.call(8, 9, commit_request(ctx, STABLE_GROUP, generation, member))
 
 
 FIND = [
     good("a group", lambda v, ctx: {"key": "d-any", "key_type": 0, "coordinator_keys": ["d-any"]}),
     good("two groups", lambda v, ctx: {"key_type": 0, "coordinator_keys": ["d-any", "d-other"]}, versions=(4, 99)),
     bad("an empty name", lambda v, ctx: {"key": "", "key_type": 0, "coordinator_keys": [""]}),
-    bad("an unknown kind", lambda v, ctx: {"key": "d-any", "key_type": 9, "coordinator_keys": ["d-any"]}, versions=(1, 99)),
+    bad("an unknown key type", lambda v, ctx: {"key": "d-any", "key_type": 9, "coordinator_keys": ["d-any"]}, versions=(1, 99)),
 ]
 
 
-def again(v, ctx):
+def rejoin(v, ctx):
     group = f"d-again-{v}"
-    answer = ctx.call(11, v, join_request(group))
-    return join_request(group, answer["member_id"])
+    response = ctx.call(11, v, join_request(group))
+    return join_request(group, response["member_id"])
 
 
 JOIN = [
-    good("the first", lambda v, ctx: join_request(f"d-join-{v}")),
-    good("again with its id", again, versions=(4, 99)),
+    good("the first join", lambda v, ctx: join_request(f"d-join-{v}")),
+    good("rejoin with the assigned member ID", rejoin, versions=(4, 99)),
     good("static", lambda v, ctx: join_request(f"d-static-{v}", instance="i"), versions=(5, 99)),
-    good("of Connect", lambda v, ctx: join_request(f"d-connect-{v}", kind="connect", protocols=("default",)), versions=(0, 3)),
-    bad("an unknown member", lambda v, ctx: join_request(SETTLED, "nobody")),
-    bad("an unknown member of no group", lambda v, ctx: join_request(f"d-nobody-{v}", "nobody")),
-    bad("another protocol type", lambda v, ctx: join_request(SETTLED, kind="connect")),
-    bad("another assignor", lambda v, ctx: join_request(SETTLED, protocols=("sticky",))),
+    good("a Connect worker", lambda v, ctx: join_request(f"d-connect-{v}", kind="connect", protocols=("default",)), versions=(0, 3)),
+    bad("an unknown member", lambda v, ctx: join_request(STABLE_GROUP, "nobody")),
+    bad("an unknown member and group", lambda v, ctx: join_request(f"d-nobody-{v}", "nobody")),
+    bad("another protocol type", lambda v, ctx: join_request(STABLE_GROUP, kind="connect")),
+    bad("another assignor", lambda v, ctx: join_request(STABLE_GROUP, protocols=("sticky",))),
     bad("no assignor", lambda v, ctx: join_request(f"d-none-{v}", protocols=())),
     bad("no protocol type", lambda v, ctx: join_request(f"d-typeless-{v}", kind="")),
-    bad("a short session", lambda v, ctx: join_request(f"d-short-{v}", session=10)),
-    bad("a long session", lambda v, ctx: join_request(f"d-long-{v}", session=2_000_000)),
-    bad("an empty group", lambda v, ctx: join_request("")),
+    bad("session timeout too short", lambda v, ctx: join_request(f"d-short-{v}", session=10)),
+    bad("session timeout too long", lambda v, ctx: join_request(f"d-long-{v}", session=2_000_000)),
+    bad("an empty group ID", lambda v, ctx: join_request("")),
 ]
 
 SYNC = [
     good("the leader", lambda v, ctx: sync_request(f"d-sync-{v}", *joined(ctx, f"d-sync-{v}"))),
-    good("once more", lambda v, ctx: sync_request(f"d-sync-{v}", *joined(ctx, f"d-sync-{v}"))),
-    bad("an unknown member", lambda v, ctx: sync_request(SETTLED, 1, "nobody")),
+    good("a repeated request", lambda v, ctx: sync_request(f"d-sync-{v}", *joined(ctx, f"d-sync-{v}"))),
+    bad("an unknown member", lambda v, ctx: sync_request(STABLE_GROUP, 1, "nobody")),
     bad("an unknown group", lambda v, ctx: sync_request("d-nowhere", 1, "nobody")),
-    bad("a wrong generation", lambda v, ctx: sync_request(SETTLED, 9, joined(ctx, SETTLED)[1])),
-    bad("a wrong protocol type", lambda v, ctx: sync_request(SETTLED, *joined(ctx, SETTLED), kind="connect"), versions=(5, 99)),
-    bad("a wrong assignor", lambda v, ctx: sync_request(SETTLED, *joined(ctx, SETTLED), name="sticky"), versions=(5, 99)),
-    bad("no assignor", lambda v, ctx: sync_request(SETTLED, *joined(ctx, SETTLED), name=None), versions=(5, 99)),
-    bad("an empty group", lambda v, ctx: sync_request("", 1, "nobody")),
+    bad("a wrong generation", lambda v, ctx: sync_request(STABLE_GROUP, 9, joined(ctx, STABLE_GROUP)[1])),
+    bad("a wrong protocol type", lambda v, ctx: sync_request(STABLE_GROUP, *joined(ctx, STABLE_GROUP), kind="connect"), versions=(5, 99)),
+    bad("a wrong assignor", lambda v, ctx: sync_request(STABLE_GROUP, *joined(ctx, STABLE_GROUP), name="sticky"), versions=(5, 99)),
+    bad("no assignor", lambda v, ctx: sync_request(STABLE_GROUP, *joined(ctx, STABLE_GROUP), name=None), versions=(5, 99)),
+    bad("an empty group ID", lambda v, ctx: sync_request("", 1, "nobody")),
 ]
 
 
@@ -140,13 +140,13 @@ def heartbeat(group, generation=None, member=None, instance=None):
 
 
 HEARTBEAT = [
-    good("a member", heartbeat(SETTLED)),
-    bad("an unknown member", heartbeat(SETTLED, member="nobody")),
-    bad("no member", heartbeat(SETTLED, member="")),
-    bad("a wrong generation", heartbeat(SETTLED, generation=7)),
+    good("a member", heartbeat(STABLE_GROUP)),
+    bad("an unknown member", heartbeat(STABLE_GROUP, member="nobody")),
+    bad("no member", heartbeat(STABLE_GROUP, member="")),
+    bad("a wrong generation", heartbeat(STABLE_GROUP, generation=7)),
     bad("an unknown group", heartbeat("d-nowhere", member="nobody")),
-    bad("an unknown instance", heartbeat(SETTLED, instance="i"), versions=(3, 99)),
-    bad("an empty group", heartbeat("", member="nobody")),
+    bad("an unknown instance", heartbeat(STABLE_GROUP, instance="i"), versions=(3, 99)),
+    bad("an empty group ID", heartbeat("", member="nobody")),
 ]
 
 
@@ -161,64 +161,64 @@ def leave(group, *members):
 LEAVE = [
     good("a member", leave(lambda v: f"d-leave-{v}", None)),
     good("two, one unknown", leave(lambda v: f"d-leave-two-{v}", None, "nobody"), versions=(3, 99)),
-    bad("once more", leave(lambda v: f"d-leave-{v}", None)),
-    bad("an unknown member", leave(lambda v: SETTLED, "nobody")),
+    bad("a repeated request", leave(lambda v: f"d-leave-{v}", None)),
+    bad("an unknown member", leave(lambda v: STABLE_GROUP, "nobody")),
     bad("an unknown group", leave(lambda v: "d-nowhere", "nobody")),
-    bad("an empty group", leave(lambda v: "", "nobody")),
+    bad("an empty group ID", leave(lambda v: "", "nobody")),
 ]
 
 COMMIT = [
-    good("of no member", lambda v, ctx: commit_request(ctx, "d-simple")),
-    good("of a member", lambda v, ctx: commit_request(ctx, SETTLED, *joined(ctx, SETTLED))),
-    good("without a note", lambda v, ctx: commit_request(ctx, "d-noteless", note=None)),
-    bad("of an unknown member", lambda v, ctx: commit_request(ctx, SETTLED, 1, "nobody")),
-    bad("of nobody in a group with members", lambda v, ctx: commit_request(ctx, SETTLED)),
-    bad("of a wrong generation", lambda v, ctx: commit_request(ctx, SETTLED, 9, joined(ctx, SETTLED)[1])),
-    bad("of a member of no group", lambda v, ctx: commit_request(ctx, "d-nowhere", 1, "nobody")),
-    bad("to the id of a topic that was made again", lambda v, ctx: commit_request(ctx, "d-simple", topic="d-again", known=ctx.stale), versions=(10, 99)),
-    bad("to an unknown topic", lambda v, ctx: commit_request(ctx, "d-simple", topic="d-nowhere", known=NOBODY)),
+    good("a standalone consumer", lambda v, ctx: commit_request(ctx, "d-simple")),
+    good("a group member", lambda v, ctx: commit_request(ctx, STABLE_GROUP, *joined(ctx, STABLE_GROUP))),
+    good("without metadata", lambda v, ctx: commit_request(ctx, "d-noteless", metadata=None)),
+    bad("an unknown member", lambda v, ctx: commit_request(ctx, STABLE_GROUP, 1, "nobody")),
+    bad("a non-member in an active group", lambda v, ctx: commit_request(ctx, STABLE_GROUP)),
+    bad("a wrong generation", lambda v, ctx: commit_request(ctx, STABLE_GROUP, 9, joined(ctx, STABLE_GROUP)[1])),
+    bad("an unknown member and group", lambda v, ctx: commit_request(ctx, "d-nowhere", 1, "nobody")),
+    bad("stale ID of a re-created topic", lambda v, ctx: commit_request(ctx, "d-simple", topic="d-again", known=ctx.stale), versions=(10, 99)),
+    bad("to an unknown topic", lambda v, ctx: commit_request(ctx, "d-simple", topic="d-nowhere", known=UNKNOWN_TOPIC_ID)),
     bad("to an unknown partition", lambda v, ctx: commit_request(ctx, "d-simple", partition=7)),
-    bad("with a long note", lambda v, ctx: commit_request(ctx, "d-simple", note="x" * 4097)),
-    good("of the nameless group", lambda v, ctx: commit_request(ctx, "")),
+    bad("metadata too long", lambda v, ctx: commit_request(ctx, "d-simple", metadata="x" * 4097)),
+    good("an empty group ID", lambda v, ctx: commit_request(ctx, "")),
 ]
 
 FETCH = [
-    good("one", lambda v, ctx: fetch_request(ctx, SETTLED)),
-    good("all", lambda v, ctx: fetch_request(ctx, SETTLED, None), versions=(2, 99)),
-    good("stable", lambda v, ctx: fetch_request(ctx, SETTLED, stable=True)),
-    good("none committed", lambda v, ctx: fetch_request(ctx, SETTLED, [("d-two", (0, 1))])),
-    good("of no group", lambda v, ctx: fetch_request(ctx, "d-nowhere")),
-    good("all of no group", lambda v, ctx: fetch_request(ctx, "d-nowhere", None), versions=(2, 99)),
-    bad("the id of a topic that was made again", lambda v, ctx: fetch_request(ctx, SETTLED, [("d-again", (0,))], known=ctx.stale), versions=(10, 99)),
-    bad("an unknown topic", lambda v, ctx: fetch_request(ctx, SETTLED, [("d-nowhere", (0,))], known=NOBODY)),
-    bad("an unknown partition", lambda v, ctx: fetch_request(ctx, SETTLED, [(TOPIC, (7,))])),
-    bad("as an unknown member", lambda v, ctx: fetch_request(ctx, SETTLED, member="nobody", epoch=3), versions=(9, 99)),
-    good("of the nameless group", lambda v, ctx: fetch_request(ctx, "")),
+    good("one", lambda v, ctx: fetch_request(ctx, STABLE_GROUP)),
+    good("all", lambda v, ctx: fetch_request(ctx, STABLE_GROUP, None), versions=(2, 99)),
+    good("stable", lambda v, ctx: fetch_request(ctx, STABLE_GROUP, stable=True)),
+    good("none committed", lambda v, ctx: fetch_request(ctx, STABLE_GROUP, [("d-two", (0, 1))])),
+    good("an unknown group", lambda v, ctx: fetch_request(ctx, "d-nowhere")),
+    good("all offsets of an unknown group", lambda v, ctx: fetch_request(ctx, "d-nowhere", None), versions=(2, 99)),
+    bad("stale ID of a re-created topic", lambda v, ctx: fetch_request(ctx, STABLE_GROUP, [("d-again", (0,))], known=ctx.stale), versions=(10, 99)),
+    bad("an unknown topic", lambda v, ctx: fetch_request(ctx, STABLE_GROUP, [("d-nowhere", (0,))], known=UNKNOWN_TOPIC_ID)),
+    bad("an unknown partition", lambda v, ctx: fetch_request(ctx, STABLE_GROUP, [(TOPIC, (7,))])),
+    bad("as an unknown member", lambda v, ctx: fetch_request(ctx, STABLE_GROUP, member="nobody", epoch=3), versions=(9, 99)),
+    good("an empty group ID", lambda v, ctx: fetch_request(ctx, "")),
 ]
 
 DESCRIBE = [
-    good("a group", lambda v, ctx: {"groups": [SETTLED]}),
-    good("two groups", lambda v, ctx: {"groups": [SETTLED, "d-simple"]}),
-    good("authorised operations", lambda v, ctx: {"groups": [SETTLED], "include_authorized_operations": True}),
+    good("a group", lambda v, ctx: {"groups": [STABLE_GROUP]}),
+    good("two groups", lambda v, ctx: {"groups": [STABLE_GROUP, "d-simple"]}),
+    good("authorised operations", lambda v, ctx: {"groups": [STABLE_GROUP], "include_authorized_operations": True}),
     bad("an unknown group", lambda v, ctx: {"groups": ["d-nowhere"]}),
     bad("an unknown group's operations", lambda v, ctx: {"groups": ["d-nowhere"], "include_authorized_operations": True}),
     bad("an empty name", lambda v, ctx: {"groups": [""]}),
     bad("none", lambda v, ctx: {"groups": []}),
 ]
 
-def everything(v, ctx):
-    """Without the groups that a refused join leaves behind at Kafka, and nowhere here."""
+def list_all(v, ctx):
+    """Lists all groups, after deleting those that a rejected JoinGroup leaves behind in Kafka but not in Tailwater."""
     names = [f"d-{why}-{version}" for why in ("none", "typeless") for version in range(10)]
     ctx.call(42, 1, {"groups_names": names})
     return {}
 
 
 LIST = [
-    good("all", everything),
-    good("the stable ones", lambda v, ctx: {"states_filter": ["Stable"]}, versions=(4, 99)),
-    good("by a state in small letters", lambda v, ctx: {"states_filter": ["stable", "EMPTY"]}, versions=(4, 99)),
-    good("the classic ones", lambda v, ctx: {"types_filter": ["classic"]}, versions=(5, 99)),
-    good("the new ones", lambda v, ctx: {"types_filter": ["Consumer"]}, versions=(5, 99)),
+    good("all", list_all),
+    good("stable groups", lambda v, ctx: {"states_filter": ["Stable"]}, versions=(4, 99)),
+    good("a case-insensitive state filter", lambda v, ctx: {"states_filter": ["stable", "EMPTY"]}, versions=(4, 99)),
+    good("classic groups", lambda v, ctx: {"types_filter": ["classic"]}, versions=(5, 99)),
+    good("consumer protocol groups", lambda v, ctx: {"types_filter": ["Consumer"]}, versions=(5, 99)),
     bad("by an unknown state", lambda v, ctx: {"states_filter": ["Sleepy"]}, versions=(4, 99)),
     bad("by an unknown type", lambda v, ctx: {"types_filter": ["odd"]}, versions=(5, 99)),
 ]
@@ -231,26 +231,26 @@ def empty_group(v, ctx):
 
 DELETE = [
     good("an empty group", empty_group),
-    good("the same twice", lambda v, ctx: {"groups_names": ["d-nowhere", "d-nowhere"]}),
-    bad("a group with a member", lambda v, ctx: {"groups_names": [SETTLED]}),
+    good("a duplicate group", lambda v, ctx: {"groups_names": ["d-nowhere", "d-nowhere"]}),
+    bad("a group with a member", lambda v, ctx: {"groups_names": [STABLE_GROUP]}),
     bad("an unknown group", lambda v, ctx: {"groups_names": ["d-nowhere"]}),
     bad("an empty name", lambda v, ctx: {"groups_names": [""]}),
 ]
 
 
-def forget(group, topic=TOPIC, partition=0):
+def delete_offsets(group, topic=TOPIC, partition=0):
     return lambda v, ctx: {
         "group_id": group, "topics": [{"name": topic, "partitions": [{"partition_index": partition}]}],
     }  # fmt: skip
 
 
 OFFSET_DELETE = [
-    good("of a group without members", forget("d-noteless")),
-    bad("of a group that reads it", forget(SETTLED)),
-    bad("of an unknown group", forget("d-nowhere")),
-    bad("of an unknown topic", forget("d-simple", "d-nowhere")),
-    bad("of an unknown partition", forget("d-simple", partition=9)),
-    bad("of the nameless group", forget("")),
+    good("a group without members", delete_offsets("d-noteless")),
+    bad("a group subscribed to the topic", delete_offsets(STABLE_GROUP)),
+    bad("an unknown group", delete_offsets("d-nowhere")),
+    bad("an unknown topic", delete_offsets("d-simple", "d-nowhere")),
+    bad("an unknown partition", delete_offsets("d-simple", partition=9)),
+    bad("an empty group ID", delete_offsets("")),
 ]
 
 def new_member(group, epoch=0, **more):
@@ -266,18 +266,18 @@ def new_member(group, epoch=0, **more):
 
 NEW_HEARTBEAT = [
     good("joins", new_member(lambda v: f"d-new-{v}")),
-    good("joins by an expression", new_member(lambda v: f"d-regex-{v}", subscribed_topic_names=None, subscribed_topic_regex="d-l.g"), versions=(1, 99)),
+    good("joins with a regex subscription", new_member(lambda v: f"d-regex-{v}", subscribed_topic_names=None, subscribed_topic_regex="d-l.g"), versions=(1, 99)),
     bad("an unknown member", new_member(lambda v: f"d-new-{v}", epoch=5, member_id="nobody")),
-    bad("of an unknown group", new_member("d-nowhere", epoch=5, member_id="nobody")),
+    bad("an unknown group", new_member("d-nowhere", epoch=5, member_id="nobody")),
     bad("leaves an unknown group", new_member("d-nowhere", epoch=-1, member_id="nobody")),
-    bad("an epoch that cannot be", new_member("d-new-x", epoch=-3)),
+    bad("an invalid member epoch", new_member("d-new-x", epoch=-3)),
     bad("no rebalance timeout", new_member("d-new-x", rebalance_timeout_ms=-1)),
     bad("no subscription", new_member("d-new-x", subscribed_topic_names=None)),
-    bad("partitions at a first join", new_member("d-new-x", topic_partitions=[{"topic_id": NOBODY, "partitions": [0]}])),
+    bad("partitions at a first join", new_member("d-new-x", topic_partitions=[{"topic_id": UNKNOWN_TOPIC_ID, "partitions": [0]}])),
     bad("an unknown assignor", new_member("d-new-x", server_assignor="odd")),
-    bad("an expression that does not compile", new_member("d-new-x", subscribed_topic_names=None, subscribed_topic_regex="a("), versions=(1, 99)),
+    bad("an invalid regex", new_member("d-new-x", subscribed_topic_names=None, subscribed_topic_regex="a("), versions=(1, 99)),
     bad("no member id", new_member("d-new-x", member_id=""), versions=(1, 99)),
-    bad("an empty group", new_member("")),
+    bad("an empty group ID", new_member("")),
     bad("a classic group with members", new_member("d-connect-0")),
 ]
 
@@ -285,7 +285,7 @@ NEW_DESCRIBE = [
     good("a group", lambda v, ctx: {"group_ids": ["d-new-0", "d-new-1"]}),
     good("authorised operations", lambda v, ctx: {"group_ids": ["d-new-1"], "include_authorized_operations": True}),
     bad("an unknown group", lambda v, ctx: {"group_ids": ["d-nowhere"]}),
-    bad("a classic group", lambda v, ctx: {"group_ids": [SETTLED]}),
+    bad("a classic group", lambda v, ctx: {"group_ids": [STABLE_GROUP]}),
     bad("an empty name", lambda v, ctx: {"group_ids": [""]}),
 ]
 

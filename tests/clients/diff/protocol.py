@@ -1,6 +1,6 @@
-"""Kafka's protocol by its own message definitions: encodes any request from a dictionary and
-decodes any answer into one. The definitions are read from messages.txt, in the notation its
-head explains."""
+"""A schema-driven Kafka protocol codec that encodes requests from dictionaries and decodes responses into them. The
+schemas are in messages.txt, whose header explains the notation.
+"""
 import re
 import socket
 import struct
@@ -14,15 +14,15 @@ TOKEN = re.compile(r"[A-Za-z_][A-Za-z0-9_]*|\d+|[\[\](){}:=?~]")
 
 
 class Malformed(Exception):
-    """An answer that is not what its definition says."""
+    """A response that does not match its schema."""
 
 
 class Closed(Exception):
-    """The connection was closed instead of an answer."""
+    """The broker closed the connection instead of responding."""
 
 
-# A shape is ("struct", fields, tagged | None, nullable), ("array", compact, shape, nullable) or
-# (primitive, nullable); fields and tagged are lists of (name or tag, name, shape).
+# A schema is ("struct", fields, tagged | None, nullable), ("array", compact, schema, nullable) or (primitive,
+# nullable). `fields` is a list of (name, schema), and `tagged` a list of (tag, name, schema).
 def parse(text):
     tokens = TOKEN.findall(text)
     at = 0
@@ -34,7 +34,7 @@ def parse(text):
         nonlocal at
         token = tokens[at]
         if expected and token != expected:
-            raise ValueError(f"{token} instead of {expected} in {text}")
+            raise ValueError(f"expected {expected}, found {token} in {text}")
         at += 1
         return token
 
@@ -44,7 +44,7 @@ def parse(text):
             return True
         return False
 
-    def shape():
+    def schema():
         if peek() == "(":
             take()
             fields, tagged = [], None
@@ -59,12 +59,12 @@ def parse(text):
                             take("=")
                             name = take()
                             take(":")
-                            tagged.append((tag, name, shape()))
+                            tagged.append((tag, name, schema()))
                         take()
                     continue
                 name = take()
                 take(":")
-                fields.append((name, shape()))
+                fields.append((name, schema()))
             take(")")
             return ("struct", fields, tagged, nullable())
         compact = False
@@ -73,16 +73,16 @@ def parse(text):
             compact = True
         if peek() == "[":
             take()
-            inner = shape()
+            inner = schema()
             take("]")
             return ("array", compact, inner, nullable())
         return (take(), nullable())
 
-    return shape()
+    return schema()
 
 
 def definitions(path=Path(__file__).with_name("messages.txt")):
-    """{api key: {"name", "advertised", "request": {version: shape}, "response": {...}}}"""
+    """Returns {api key: {"name", "advertised", "request": {version: schema}, "response": {...}}}."""
     apis, current = {}, None
     for line in path.read_text(encoding="utf-8").splitlines():
         head = re.match(r"## (\d+) (\w+) · a 4\.3\.0 broker advertises (\d+)-(\d+)", line)
@@ -94,9 +94,9 @@ def definitions(path=Path(__file__).with_name("messages.txt")):
         body = re.match(r"- (request|response) (\d+)(?:-(\d+))?: `(.*)`", line)
         if body and current:
             kind, first, last, text = body.groups()
-            shape = parse(text)
+            schema = parse(text)
             for version in range(int(first), int(last or first) + 1):
-                current[kind][version] = shape
+                current[kind][version] = schema
     return apis
 
 
@@ -108,23 +108,23 @@ def varint(n):
     return out + bytes([n])
 
 
-def encode(shape, value):
-    kind = shape[0]
+def encode(schema, value):
+    kind = schema[0]
     if kind == "struct":
-        return encode_struct(shape, value)
+        return encode_struct(schema, value)
     if kind == "array":
-        _, compact, inner, nullable = shape
+        _, compact, inner, nullable = schema
         if value is None:
             value = None if nullable else []
         if value is None:
             return b"\0" if compact else b"\xff\xff\xff\xff"
         count = varint(len(value) + 1) if compact else struct.pack(">i", len(value))
         return count + b"".join(encode(inner, v) for v in value)
-    return encode_primitive(kind, shape[1], value)
+    return encode_primitive(kind, schema[1], value)
 
 
-def encode_struct(shape, value):
-    _, fields, tagged, nullable = shape
+def encode_struct(schema, value):
+    _, fields, tagged, nullable = schema
     prefix = b"\x01" if nullable else b""
     if value is None and nullable:
         return b"\xff"
@@ -159,7 +159,7 @@ class Reader:
 
     def take(self, n):
         if n < 0 or self.at + n > len(self.data):
-            raise Malformed(f"{n} bytes wanted at {self.at} of {len(self.data)}")
+            raise Malformed(f"cannot read {n} bytes at position {self.at} of {len(self.data)}")
         self.at += n
         return self.data[self.at - n : self.at]
 
@@ -175,10 +175,10 @@ class Reader:
             if byte < 0x80:
                 return n
 
-    def decode(self, shape):
-        kind = shape[0]
+    def decode(self, schema):
+        kind = schema[0]
         if kind == "struct":
-            _, fields, tagged, nullable = shape
+            _, fields, tagged, nullable = schema
             if nullable and self.unpack("b") < 0:
                 return None
             value = {name: self.decode(inner) for name, inner in fields}
@@ -186,7 +186,7 @@ class Reader:
                 self.tagged(tagged, value)
             return value
         if kind == "array":
-            _, compact, inner, _ = shape
+            _, compact, inner, _ = schema
             count = self.varint() - 1 if compact else self.unpack("i")
             return None if count < 0 else [self.decode(inner) for _ in range(count)]
         if kind in PRIMITIVES:
@@ -204,17 +204,17 @@ class Reader:
         for _ in range(self.varint()):
             tag, size = self.varint(), self.varint()
             data = Reader(self.take(size))
-            shape = next(((n, s) for t, n, s in known if t == tag), None)
-            if shape:
-                value[shape[0]] = data.decode(shape[1])
+            schema = next(((n, s) for t, n, s in known if t == tag), None)
+            if schema:
+                value[schema[0]] = data.decode(schema[1])
 
 
-def flexible(shape):
-    return shape[2] is not None
+def flexible(schema):
+    return schema[2] is not None
 
 
 class Connection:
-    """One connection; requests one after the other."""
+    """A connection that sends one request at a time."""
 
     def __init__(self, address, apis, timeout=20):
         host, port = address.rsplit(":", 1)
@@ -249,12 +249,12 @@ class Connection:
             raise Closed from error
         return data[4:]
 
-    def call(self, key, version, value, damage=None):
-        """Sends `value` (its body changed by `damage`) and decodes the answer."""
+    def call(self, key, version, value, corrupt=None):
+        """Sends `value`, with its body modified by `corrupt` if given, and returns the decoded response."""
         request = self.apis[key]["request"][version]
         body = encode(request, value)
-        if damage:
-            body = damage(body)
+        if corrupt:
+            body = corrupt(body)
         self.send(self.frame(key, version, body, flexible(request)))
         return self.decode(key, version, self.receive())
 
@@ -262,7 +262,7 @@ class Connection:
         response = self.apis[key]["response"][version]
         reader = Reader(data)
         if reader.unpack("i") != self.correlation:
-            raise Malformed("another request's answer")
+            raise Malformed("correlation ID mismatch")
         if flexible(response) and key != 18:
             reader.decode(("struct", [], [], False))
         value = reader.decode(response)

@@ -1,4 +1,4 @@
-"""Cases for who may come in, do what, and how much of it."""
+"""Differential test cases for ACLs, SCRAM credentials, quotas, delegation tokens and SASL."""
 import hashlib
 
 from case import Case, good
@@ -16,7 +16,7 @@ def entry(name="s-topic", principal="User:alice", kind=TOPIC, pattern=LITERAL, o
     }  # fmt: skip
 
 
-def picked(name=None, principal=None, kind=ANY, pattern=ANY, operation=ANY, permission=ANY, host=None):
+def acl_filter(name=None, principal=None, kind=ANY, pattern=ANY, operation=ANY, permission=ANY, host=None):
     return {
         "resource_type_filter": kind, "resource_name_filter": name, "pattern_type_filter": pattern,
         "principal_filter": principal, "host_filter": host, "operation": operation, "permission_type": permission,
@@ -32,29 +32,29 @@ def filters(*wanted):
 
 
 DESCRIBE_ACLS = [
-    good("all", lambda v, ctx: picked()),
-    good("of a topic", lambda v, ctx: picked("s-fixed-1", kind=TOPIC, pattern=MATCH)),
-    good("of a user", lambda v, ctx: picked(principal="User:bob")),
-    Case("of nobody", lambda v, ctx: picked(principal="User:nobody")),
-    Case("of no type", lambda v, ctx: picked(kind=0)),
-    Case("by no operation", lambda v, ctx: picked(operation=0)),
+    good("all", lambda v, ctx: acl_filter()),
+    good("by topic", lambda v, ctx: acl_filter("s-fixed-1", kind=TOPIC, pattern=MATCH)),
+    good("by principal", lambda v, ctx: acl_filter(principal="User:bob")),
+    Case("by an unknown principal", lambda v, ctx: acl_filter(principal="User:nobody")),
+    Case("resource type UNKNOWN", lambda v, ctx: acl_filter(kind=0)),
+    Case("operation UNKNOWN", lambda v, ctx: acl_filter(operation=0)),
 ]
 CREATE_ACLS = [
     good("one", creations(entry())),
-    good("the same again, a prefix and all names", creations(entry(), entry("s-", pattern=PREFIXED), entry("*", permission=DENY))),
-    good("of the cluster", creations(entry("kafka-cluster", kind=CLUSTER, operation=7))),
-    Case("of another cluster", creations(entry("other", kind=CLUSTER, operation=7))),
+    good("a duplicate, a prefix and a wildcard", creations(entry(), entry("s-", pattern=PREFIXED), entry("*", permission=DENY))),
+    good("the cluster resource", creations(entry("kafka-cluster", kind=CLUSTER, operation=7))),
+    Case("an invalid cluster resource name", creations(entry("other", kind=CLUSTER, operation=7))),
     Case("without a name", creations(entry(""))),
-    Case("of any type", creations(entry(kind=ANY))),
-    Case("a match", creations(entry(pattern=MATCH))),
-    Case("any operation", creations(entry(operation=ANY))),
+    Case("resource type ANY", creations(entry(kind=ANY))),
+    Case("pattern type MATCH", creations(entry(pattern=MATCH))),
+    Case("operation ANY", creations(entry(operation=ANY))),
     Case("a principal without a type", creations(entry(principal="alice"))),
     Case("none", creations()),
 ]
 DELETE_ACLS = [
-    good("of alice", filters(picked(principal="User:alice"))),
-    good("of nobody, and of another", filters(picked(principal="User:nobody"), picked("other"))),
-    Case("of no type", filters(picked(kind=0))),
+    good("by principal", filters(acl_filter(principal="User:alice"))),
+    good("an unknown principal and an unknown resource", filters(acl_filter(principal="User:nobody"), acl_filter("other"))),
+    Case("resource type UNKNOWN", filters(acl_filter(kind=0))),
     Case("none", filters()),
 ]
 
@@ -69,13 +69,15 @@ def credentials(*upsertions, deletions=()):
 
 
 def caught_up(request):
-    """Kafka's broker applies changes late, but in order: when it shows a later one, it has the earlier ones."""
+    """Delays `request` until earlier changes are applied. Kafka's broker applies them asynchronously but in order,
+    so this waits for a later probe change to become visible.
+    """
 
     def value(v, ctx):
-        boss, asked = getattr(ctx, "boss", ctx), components(("user", 0, "probe"))(1, ctx)
+        superuser, probe = getattr(ctx, "superuser", ctx), components(("user", 0, "probe"))(1, ctx)
         for rate in 1e9, None:
-            boss.call(49, 1, quotas(("producer_byte_rate", rate), entity=(("user", "probe"),))(1, ctx))
-            wait_until(f"{ctx.name} has caught up", lambda: bool(boss.call(48, 1, asked)["entries"]) == bool(rate))
+            superuser.call(49, 1, quotas(("producer_byte_rate", rate), entity=(("user", "probe"),))(1, ctx))
+            wait_until(f"{ctx.name} has caught up", lambda: bool(superuser.call(48, 1, probe)["entries"]) == bool(rate))
         return request(v, ctx)
 
     return value
@@ -84,20 +86,20 @@ def caught_up(request):
 ALTER_USERS = [
     good("one", credentials(upsertion())),
     good("both mechanisms", credentials(upsertion("dave"), upsertion("dave", 2, salted=b"x" * 64))),
-    good("one less", credentials(deletions=[("carol", 1)])),
-    Case("nobody", credentials(deletions=[("nobody", 1)])),
-    Case("twice", credentials(upsertion(), upsertion())),
+    good("a deletion", credentials(deletions=[("carol", 1)])),
+    Case("deletion of an unknown user", credentials(deletions=[("nobody", 1)])),
+    Case("a duplicate user", credentials(upsertion(), upsertion())),
     Case("too few iterations", credentials(upsertion(iterations=1))),
-    Case("too many", credentials(upsertion(iterations=1 << 20))),
-    Case("no mechanism", credentials(upsertion(mechanism=9))),
+    Case("too many iterations", credentials(upsertion(iterations=1 << 20))),
+    Case("an unknown mechanism", credentials(upsertion(mechanism=9))),
     Case("no name", credentials(upsertion(""))),
     Case("none", credentials()),
 ]
 DESCRIBE_USERS = [
     good("all", caught_up(lambda v, ctx: {"users": None})),
     good("one", lambda v, ctx: {"users": [{"name": "erin"}]}),
-    Case("nobody", lambda v, ctx: {"users": [{"name": "nobody"}]}),
-    Case("twice", lambda v, ctx: {"users": [{"name": "erin"}, {"name": "erin"}]}),
+    Case("an unknown user", lambda v, ctx: {"users": [{"name": "nobody"}]}),
+    Case("a duplicate user", lambda v, ctx: {"users": [{"name": "erin"}, {"name": "erin"}]}),
 ]
 
 
@@ -108,18 +110,18 @@ def quotas(*operations, entity=(("user", "alice"),), validate=False):
 
 
 ALTER_QUOTAS = [
-    good("of a user", quotas(("producer_byte_rate", 1e9), ("consumer_byte_rate", 1e9))),
-    good("of a user's client", quotas(("request_percentage", 5000), entity=(("user", "alice"), ("client-id", None)))),
-    good("of an address", quotas(("connection_creation_rate", 1000), entity=(("ip", "10.1.2.3"),))),
-    good("one less", quotas(("producer_byte_rate", None))),
-    good("only checked", quotas(("producer_byte_rate", 5), validate=True)),
+    good("a user", quotas(("producer_byte_rate", 1e9), ("consumer_byte_rate", 1e9))),
+    good("a user and client ID", quotas(("request_percentage", 5000), entity=(("user", "alice"), ("client-id", None)))),
+    good("an IP address", quotas(("connection_creation_rate", 1000), entity=(("ip", "10.1.2.3"),))),
+    good("a removal", quotas(("producer_byte_rate", None))),
+    good("validate only", quotas(("producer_byte_rate", 5), validate=True)),
     Case("an unknown key", quotas(("speed", 5))),
     Case("zero", quotas(("producer_byte_rate", 0.0))),
     Case("a fraction of a byte", quotas(("producer_byte_rate", 5.5))),
-    Case("an address's key of a user", quotas(("connection_creation_rate", 5))),
-    Case("no address", quotas(("connection_creation_rate", 5), entity=(("ip", "here there"),))),
+    Case("an IP quota on a user", quotas(("connection_creation_rate", 5))),
+    Case("an invalid IP address", quotas(("connection_creation_rate", 5), entity=(("ip", "here there"),))),
     Case("a user with an address", quotas(("producer_byte_rate", 5), entity=(("user", "a"), ("ip", "10.1.2.3")))),
-    Case("nobody", quotas(("producer_byte_rate", 5), entity=())),
+    Case("an empty entity", quotas(("producer_byte_rate", 5), entity=())),
     Case("an unknown entity", quotas(("producer_byte_rate", 5), entity=(("group", "g"),))),
 ]
 
@@ -131,22 +133,22 @@ def components(*wanted, strict=False):
 
 DESCRIBE_QUOTAS = [
     good("all", caught_up(components())),
-    good("of a user", components(("user", 0, "bob"))),
-    good("of all users, and nothing else", components(("user", 2, None), strict=True)),
+    good("one user", components(("user", 0, "bob"))),
+    good("all users, strict", components(("user", 2, None), strict=True)),
     good("the default", components(("user", 1, None))),
-    Case("twice the same", components(("user", 0, "bob"), ("user", 0, "alice"))),
+    Case("a duplicate entity type", components(("user", 0, "bob"), ("user", 0, "alice"))),
     Case("an unknown entity", components(("group", 0, "g"))),
-    Case("an unknown match", components(("user", 7, "bob"))),
+    Case("an unknown match type", components(("user", 7, "bob"))),
 ]
-# On a connection that nobody has logged in on there are no tokens, whoever asks.
+# Delegation token requests are not allowed on an unauthenticated connection.
 RENEWERS = {"renewers": [], "max_lifetime_ms": -1, "owner_principal_type": None, "owner_principal_name": None}
 CREATE_TOKEN = [good("one", lambda v, ctx: RENEWERS), Case("too long", lambda v, ctx: {**RENEWERS, "max_lifetime_ms": 1 << 60})]
 HMAC = hashlib.sha512(b"nothing").digest()
 RENEW_TOKEN = [good("none", lambda v, ctx: {"hmac": HMAC, "renew_period_ms": -1})]
 EXPIRE_TOKEN = [good("none", lambda v, ctx: {"hmac": HMAC, "expiry_time_period_ms": -1})]
 DESCRIBE_TOKENS = [good("all", lambda v, ctx: {"owners": None})]
-HANDSHAKE = [good("where nobody logs in", lambda v, ctx: {"mechanism": "PLAIN"})]
-AUTHENTICATE = [good("where nobody logs in", lambda v, ctx: {"auth_bytes": b"\0a\0b"})]
+HANDSHAKE = [good("on a listener without SASL", lambda v, ctx: {"mechanism": "PLAIN"})]
+AUTHENTICATE = [good("on a listener without SASL", lambda v, ctx: {"auth_bytes": b"\0a\0b"})]
 
 CASES = {
     30: CREATE_ACLS, 29: DESCRIBE_ACLS, 31: DELETE_ACLS, 51: ALTER_USERS, 50: DESCRIBE_USERS, 49: ALTER_QUOTAS,
@@ -156,7 +158,7 @@ CASES = {
 
 
 def set_up(ctx):
-    """What is there at both brokers, whatever the cases change."""
+    """Creates the fixture ACLs, user and quota on both brokers. The cases do not modify them."""
     bob = [entry("s-fixed-1", "User:bob"), entry("s-fixed", "User:bob", pattern=PREFIXED, operation=WRITE)]
     ctx.call(30, 3, {"creations": bob})
     ctx.call(51, 0, credentials(upsertion("erin"))(0, ctx))

@@ -1,4 +1,4 @@
-"""Kafka's tools on transactions that are open, and on the log of their coordinators."""
+"""Runs Kafka's tools against open transactions and against the transaction coordinator's log."""
 import base64
 import json
 import re
@@ -24,12 +24,12 @@ def write(producer, value):
 
 
 def tools(place):
-    """kafka-transactions, each of its commands; what it prints is what it prints of a real Kafka."""
+    """Runs each kafka-transactions command and expects the same output as with Apache Kafka."""
 
     def rows(*words):
-        """A table without its first line, each cell without its spaces."""
-        said = place.tool("TransactionsCommand", "--bootstrap-server", place.world.address, *words)
-        return [[cell.strip() for cell in line.split("\t")] for line in said.splitlines()[1:]]
+        """Runs the tool and returns its table rows, without the header and with cells stripped."""
+        output = place.tool("TransactionsCommand", "--bootstrap-server", place.world.address, *words)
+        return [[cell.strip() for cell in line.split("\t")] for line in output.splitlines()[1:]]
 
     where = ["--topic", TOPIC, "--partition", 0]
     place.world.topics([TOPIC], 1)
@@ -42,9 +42,9 @@ def tools(place):
     [described] = rows("describe", "--transactional-id", "stuck")
     assert described[4] == "Ongoing" and described[8] == f"{TOPIC}-0", described
     starts = {row[0]: row[5] for row in rows("describe-producers", *where)}
-    # The first transaction is a record and its end.
+    # The first transaction occupies offsets 0 and 1: one record and its marker.
     assert starts.pop(described[2]) == "2" and set(starts.values()) == {"None"}, starts
-    assert rows("find-hanging", "--topic", TOPIC, "--max-transaction-timeout", 0) == [], "its coordinator knows it"
+    assert rows("find-hanging", "--topic", TOPIC, "--max-transaction-timeout", 0) == [], "a transaction known to its coordinator is not hanging"
     rows("abort", *where, "--start-offset", 2)
     assert {row[5] for row in rows("describe-producers", *where)} == {"None"}
     rows("forceTerminateTransaction", "--transactionalId", "stuck")
@@ -52,17 +52,17 @@ def tools(place):
     assert described[4] == "Empty", described
     try:
         stuck.commit_transaction(20)
-        raise AssertionError("its producer was not fenced")
+        raise AssertionError("the producer was not fenced")
     except KafkaException as error:
-        assert error.args[0].code() == KafkaError._FENCED, error  # noqa: SLF001 - its only name
+        assert error.args[0].code() == KafkaError._FENCED, error  # noqa: SLF001 - there is no public alias
     place.end(TOPIC, 1)
     shown = [message.value() for messages in place.read(TOPIC, 1) for message in messages]
     assert shown == [b"first"], shown
-    return "each command"
+    return "all commands"
 
 
 def dump(place):
-    """DumpLogSegments on the log of the coordinators, which is in the files after a clean stop."""
+    """Runs DumpLogSegments on __transaction_state, whose segments are complete after a clean shutdown."""
     place.world.topics([TOPIC], 1)
     for name, ends in (("commits", "commit_transaction"), ("aborts", "abort_transaction")):
         producer = producer_of(place, name)
@@ -74,11 +74,11 @@ def dump(place):
     place.world.broker.terminate()
     assert place.world.broker.wait(30) == 0
     segments = (place.world.work / "ours" / str(topic)).glob("*/*.log")
-    said = place.tool("DumpLogSegments", "--transaction-log-decoder", "--files", ",".join(map(str, segments)))
-    batches = re.findall(r"isvalid: (\w+)", said)
-    assert batches and set(batches) == {"true"}, said
+    output = place.tool("DumpLogSegments", "--transaction-log-decoder", "--files", ",".join(map(str, segments)))
+    batches = re.findall(r"isvalid: (\w+)", output)
+    assert batches and set(batches) == {"true"}, output
     states = {}
-    for key, payload in re.findall(r" key: (\{.*?\}) payload: (\{.*\})$", said, re.MULTILINE):
+    for key, payload in re.findall(r" key: (\{.*?\}) payload: (\{.*\})$", output, re.MULTILINE):
         states[json.loads(key)["data"]["transactionalId"]] = json.loads(payload)["data"]["transactionStatus"]
     assert states == {"commits": COMPLETE_COMMIT, "aborts": COMPLETE_ABORT, "open": ONGOING}, states
     return f"{len(batches)} batches"

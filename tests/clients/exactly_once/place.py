@@ -1,5 +1,4 @@
-"""Where one case runs: a broker of its own, the programs that the case has started, and a way to read what
-came out as it comes out."""
+"""The environment of one exactly-once test: a dedicated broker, the test's Java processes, and an output reader."""
 import signal
 import subprocess
 import time
@@ -8,13 +7,13 @@ import brokers
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 from lane import PARTITIONS
 
-# Programs that are killed again and again: they are to start soon.
+# These JVMs are restarted repeatedly, so optimize for startup time.
 JAVA = ["java", "-Xmx512m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]
 QUIET_MAX_S = 90
 END = b"the end"
 
 
-class Place:
+class TestEnv:
     def __init__(self, world, classes):
         self.world = world
         self.classpath = f"{classes}:{brokers.jars()}"
@@ -22,15 +21,15 @@ class Place:
         self.errors = open(world.work / "errors", "ab")
 
     def java(self, name, *words):
-        """Starts a class with its arguments; `name` is the process's."""
+        """Starts a Java main class with arguments, and registers the process as `name`."""
         command = [*JAVA, "-cp", self.classpath, *map(str, words)]
         self.programs[name] = subprocess.Popen(command, stdout=self.errors, stderr=self.errors)
 
     def tool(self, name, *words):
-        """What one of Kafka's tools prints."""
+        """Runs one of Kafka's command-line tools and returns its output."""
         command = [*JAVA, "-cp", self.classpath, f"org.apache.kafka.tools.{name}", *map(str, words)]
         ended = subprocess.run(command, timeout=120, capture_output=True, text=True)
-        assert ended.returncode == 0, f"{name} {words} ended with {ended.returncode}: {ended.stdout}{ended.stderr}"
+        assert ended.returncode == 0, f"{name} {words} exited with status {ended.returncode}: {ended.stdout}{ended.stderr}"
         return ended.stdout
 
     def kill(self, name):
@@ -39,20 +38,20 @@ class Place:
         program.wait()
 
     def leave(self, *names):
-        """SIGTERM: they are to end by themselves, and well."""
+        """Sends SIGTERM to the processes and expects a clean exit."""
         for name in names:
             self.programs[name].send_signal(signal.SIGTERM)
         for name in names:
             status = self.programs.pop(name).wait(60)
-            # A JVM that has only just started has no handler yet: the signal itself ends it.
-            assert status in (0, 128 + signal.SIGTERM, -signal.SIGTERM), f"{name} left with status {status}"
+            # A JVM that has just started has no signal handler yet, so the signal kills it.
+            assert status in (0, 128 + signal.SIGTERM, -signal.SIGTERM), f"{name} exited with status {status}"
 
     def restart_broker(self):
         self.world.kill()
         self.world.start()
 
     def fill(self, topic, lines):
-        """Line N goes to partition N modulo their number, with N as its key."""
+        """Produces line N to partition N modulo the partition count, with N as the key."""
         producer = Producer({"bootstrap.servers": self.world.address, "enable.idempotence": True, "linger.ms": 5})
         for number, line in enumerate(lines):
             while True:
@@ -64,8 +63,7 @@ class Place:
         assert producer.flush(60) == 0, "records were not acknowledged"
 
     def read(self, topic, partitions=PARTITIONS):
-        """What is committed, as it comes: a list of messages at a time, perhaps an empty one. It ends where
-        `end` has written."""
+        """Yields committed messages as they arrive, in possibly empty lists, up to the sentinels written by `end`."""
         config = {"bootstrap.servers": self.world.address, "group.id": "unused", "enable.auto.commit": False}
         more = {"isolation.level": "read_committed", "reconnect.backoff.max.ms": 500, "fetch.wait.max.ms": 100}
         consumer = Consumer({**config, **more, "log_level": 2})
@@ -78,24 +76,24 @@ class Place:
                     raise KafkaException(message.error())
             got = [message for message in got if message.error() is None]
             last = time.monotonic() if got else last
-            assert time.monotonic() < last + QUIET_MAX_S, f"nothing more came out within {QUIET_MAX_S} s"
+            assert time.monotonic() < last + QUIET_MAX_S, f"no output for {QUIET_MAX_S} s"
             for name, program in self.programs.items():
-                assert program.poll() is None, f"{name} ended with status {program.returncode}"
+                assert program.poll() is None, f"{name} exited with status {program.returncode}"
             ended += sum(message.key() == END for message in got)
             yield [message for message in got if message.key() != END]
         consumer.close()
 
     def end(self, topic, partitions=PARTITIONS):
-        """Marks the end of what there is: no transaction may be left open before it."""
+        """Writes an end sentinel to each partition. No transaction may remain open before it."""
         producer = Producer({"bootstrap.servers": self.world.address})
         for partition in range(partitions):
             producer.produce(topic, None, END, partition=partition)
         assert producer.flush(60) == 0, "records were not acknowledged"
 
-    def last_words(self):
+    def log_tails(self):
         self.errors.flush()
-        told = [(self.world.work / name).read_text(errors="replace").splitlines()[-25:] for name in ("errors", "broker.log")]
-        return "\n".join(["the programs' last lines:", *told[0], "the broker's:", *told[1]])
+        tails = [(self.world.work / name).read_text(errors="replace").splitlines()[-25:] for name in ("errors", "broker.log")]
+        return "\n".join(["end of the application log:", *tails[0], "end of the broker log:", *tails[1]])
 
     def close(self):
         for name in list(self.programs):

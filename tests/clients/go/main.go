@@ -1,5 +1,5 @@
-// franz-go: admin, every codec and acks level, consuming by assignment;
-// with `member` as its first word, one member of a group; with `transactions`, those.
+// Tests franz-go: admin requests, every codec and acks level, and consuming by manual assignment.
+// With the argument `member`, runs one group member; with `transactions`, runs the transaction test.
 package main
 
 import (

@@ -13,10 +13,10 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// member is one member of a group; what its lines mean stands in groups/lane.py.
+// member runs one consumer group member. Its output format is documented in groups/lane.py.
 func member(bootstrap, topic, group, protocol, name, session string, instance ...string) error {
 	say := func(line string) { fmt.Fprintf(os.Stdout, "%s %s\n", name, line) }
-	told := func(sign string) func(context.Context, *kgo.Client, map[string][]int32) {
+	reporter := func(sign string) func(context.Context, *kgo.Client, map[string][]int32) {
 		return func(_ context.Context, _ *kgo.Client, partitions map[string][]int32) {
 			line := sign
 			for _, each := range partitions[topic] {
@@ -35,7 +35,7 @@ func member(bootstrap, topic, group, protocol, name, session string, instance ..
 	}
 	ctx := context.Background()
 	if protocol == "consumer" {
-		// This version's word for it: any value under this key.
+		// This franz-go version enables the KIP-848 protocol if the context has any value for this key.
 		ctx = context.WithValue(ctx, "opt_in_kafka_next_gen_balancer_beta", true)
 	}
 	options := []kgo.Opt{
@@ -44,7 +44,7 @@ func member(bootstrap, topic, group, protocol, name, session string, instance ..
 		kgo.SessionTimeout(time.Duration(timeout) * time.Millisecond), kgo.HeartbeatInterval(500 * time.Millisecond),
 		kgo.ConsumeResetOffset(kgo.NewOffset().AtStart()), kgo.DisableAutoCommit(), kgo.BlockRebalanceOnPoll(),
 		kgo.FetchMaxWait(100 * time.Millisecond),
-		kgo.OnPartitionsAssigned(told("+")), kgo.OnPartitionsRevoked(told("-")), kgo.OnPartitionsLost(told("-")),
+		kgo.OnPartitionsAssigned(reporter("+")), kgo.OnPartitionsRevoked(reporter("-")), kgo.OnPartitionsLost(reporter("-")),
 	}
 	if len(instance) > 0 {
 		options = append(options, kgo.InstanceID(instance[0]))

@@ -21,7 +21,7 @@ func words(variable, otherwise string) []string {
 	return strings.Fields(otherwise)
 }
 
-// secured says where the broker is, and how to log in, over TLS, if anybody asks.
+// secured returns the bootstrap option, plus TLS and SASL options if SASL_MECHANISM is set.
 func secured(bootstrap string) []kgo.Opt {
 	options := []kgo.Opt{kgo.SeedBrokers(bootstrap)}
 	user, password := os.Getenv("SASL_USER"), os.Getenv("SASL_PASSWORD")

@@ -17,7 +17,7 @@ const (
 	each       = 20
 )
 
-// values of one transaction, for each partition.
+// values returns the values that the transactions named by words write to each partition.
 func values(words ...string) (all []string) {
 	for _, word := range words {
 		for i := range each {
@@ -68,7 +68,7 @@ func compare(ctx context.Context, bootstrap, topic string, level kgo.IsolationLe
 	return nil
 }
 
-// A session of a group's member gives what it was given back when it aborts, and commits its offsets when it commits.
+// session checks that a group transact session re-reads its input after an abort, and commits its offsets on commit.
 func session(ctx context.Context, bootstrap, from, to string) error {
 	member, err := kgo.NewGroupTransactSession(kgo.SeedBrokers(bootstrap), kgo.TransactionalID(to),
 		kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.ConsumerGroup(to), kgo.ConsumeTopics(from),
@@ -100,7 +100,7 @@ func session(ctx context.Context, bootstrap, from, to string) error {
 	return nil
 }
 
-// fencing has a second producer begin while the first has a transaction open.
+// fencing starts a second producer while the first has an open transaction, and expects the first to be fenced.
 func fencing(ctx context.Context, bootstrap, topic string) error {
 	open := func() (*kgo.Client, error) {
 		return kgo.NewClient(kgo.SeedBrokers(bootstrap), kgo.TransactionalID(topic),
@@ -119,7 +119,7 @@ func fencing(ctx context.Context, bootstrap, topic string) error {
 	if err := errors.Join(first.BeginTransaction(), write(ctx, first, topic, "late")); err != nil {
 		return err
 	}
-	// Kafka says so while it aborts what the first has left open, and this client gives that on.
+	// Kafka returns CONCURRENT_TRANSACTIONS while aborting the first producer's transaction; franz-go does not retry.
 	err = second.BeginTransaction()
 	for errors.Is(err, kerr.ConcurrentTransactions) && ctx.Err() == nil {
 		err = second.BeginTransaction()
@@ -166,7 +166,7 @@ func transactions(bootstrap, run string) error {
 		return err
 	}
 	if at, _ := offsets.Lookup(from, 0); at.At != each {
-		return fmt.Errorf("%d is committed, not %d", at.At, each)
+		return fmt.Errorf("committed offset is %d, expected %d", at.At, each)
 	}
 	if err := fencing(ctx, bootstrap, topic); err != nil {
 		return err

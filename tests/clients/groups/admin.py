@@ -1,4 +1,4 @@
-"""What the admin client says of a group's kind, and its offsets of a topic nobody in it reads."""
+"""Admin client helpers that reset a group's offsets and describe its type and offsets."""
 from confluent_kafka import ConsumerGroupTopicPartitions, ConsumerGroupType, TopicPartition
 
 from lane import PARTITIONS
@@ -12,7 +12,7 @@ def reset(world, group, topic, offset):
 
 
 def describe(world, group, topic):
-    """The kind of the group, and its committed offsets by partition."""
+    """Returns the group's type and its committed offsets by partition."""
     listed = world.admin.list_consumer_groups().result(20).valid
     kinds = [KINDS.get(each.type, str(each.type)) for each in listed if each.group_id == group]
     return kinds[0] if kinds else None, world.committed(group, topic)

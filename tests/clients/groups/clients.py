@@ -1,5 +1,6 @@
-"""How each client's member is started. A member's words: BOOTSTRAP TOPIC GROUP PROTOCOL NAME
-SESSION_MS [INSTANCE]."""
+"""Command lines for each client's group member. The arguments are: BOOTSTRAP TOPIC GROUP PROTOCOL NAME SESSION_MS
+[INSTANCE].
+"""
 import os
 import re
 import sys
@@ -7,7 +8,7 @@ from pathlib import Path
 
 HERE = Path(__file__).resolve().parents[1]
 SCRATCH = Path(os.environ["SCRATCH"])
-# Short-lived ones: they are to start soon.
+# These JVMs are short-lived, so optimize for startup time.
 JAVA = ["java", "-Xmx128m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]
 
 
@@ -24,8 +25,11 @@ class Client:
 
 
 class Kcat(Client):
-    """kcat's own output, told as a member tells it. It commits by itself and does not say so. At
-    SIGTERM it drops the record that it has just taken, and commits behind it."""
+    """Translates kcat's output into the member output format.
+
+    kcat auto-commits without reporting it. On SIGTERM it drops the record that it has just polled, but still commits
+    the offset after that record.
+    """
 
     drops_one = True
 
@@ -38,7 +42,7 @@ class Kcat(Client):
             "reconnect.backoff.max.ms": 500,
             "fetch.wait.max.ms": 100,
             "partition.assignment.strategy": "range",
-            # The library's own threads are not to write into a line.
+            # Prevent librdkafka's threads from logging in the middle of an output line.
             "log_level": 0,
         }
         words = [word for key, value in options.items() for word in ("-X", f"{key}={value}")]

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Stock clients against a broker with shard-direct routing: each finds the right shard by itself, so
-that no request crosses over, by the broker's own count.
+"""Runs stock clients against a broker with shard-direct routing. The clients must connect to the owning shard, so
+that the broker counts no cross-shard requests.
 
-  groups/direct.py WORK CLASSES    in WORK, with the compiled Java member
+  groups/direct.py WORK CLASSES    WORK: working directory; CLASSES: the compiled Java member
 """
 import re
 import signal
@@ -13,9 +13,9 @@ from collections import Counter
 from pathlib import Path
 
 from clients import JAVA, SCRATCH, clients
-from lane import Lane
+from lane import TestGroup
 from run import PROTOCOLS, Steps, begin, finish, shared
-from world import World
+from world import TestBroker
 
 import brokers
 from waiting import wait_until
@@ -26,7 +26,7 @@ RECORDS, RECORD_BYTES = 20_000, 1000
 
 
 def tool(world, name, *words, at="--bootstrap-server"):
-    """What one of Kafka's own tools prints."""
+    """Runs one of Kafka's command-line tools and returns its output."""
     command = [*JAVA, "-cp", brokers.jars(), f"org.apache.kafka.tools.{name}"]
     if at:
         command += [at, world.address]
@@ -34,45 +34,45 @@ def tool(world, name, *words, at="--bootstrap-server"):
 
 
 def counted(world):
-    """What the broker has counted since its start, by name."""
+    """Returns the broker's counters since startup, by name."""
     log = world.work / "broker.log"
     before = log.stat().st_size
     world.broker.send_signal(signal.SIGUSR1)
-    block = re.compile(r"counted since the start:\n((?:\w+ \d+\n)+)")
-    told = wait_until("the broker tells its counters", lambda: block.search(log.read_bytes()[before:].decode()), 20)
-    return {name: int(number) for name, number in (line.split() for line in told[1].splitlines())}
+    block = re.compile(r"counters since startup:\n((?:\w+ \d+\n)+)")
+    counters = wait_until("the broker logs its counters", lambda: block.search(log.read_bytes()[before:].decode()), 20)
+    return {name: int(number) for name, number in (line.split() for line in counters[1].splitlines())}
 
 
 def java_producer(world):
     world.topics(["sizes"])
     props = ["--producer-props", f"bootstrap.servers={world.address}", "acks=all", "batch.size=8192"]
     load = ["--num-records", str(RECORDS), "--record-size", str(RECORD_BYTES), "--throughput", "-1"]
-    said = tool(world, "ProducerPerformance", "--topic", "sizes", *load, *props, at=None)
-    assert f"{RECORDS} records sent" in said, said
+    output = tool(world, "ProducerPerformance", "--topic", "sizes", *load, *props, at=None)
+    assert f"{RECORDS} records sent" in output, output
 
 
 def franz_go(world):
-    said = subprocess.run([SCRATCH / "go" / "matrix", world.address], timeout=60, capture_output=True, text=True).stdout
-    assert "PASS " in said and "FAIL " not in said, said
+    output = subprocess.run([SCRATCH / "go" / "matrix", world.address], timeout=60, capture_output=True, text=True).stdout
+    assert "PASS " in output and "FAIL " not in output, output
 
 
 def log_dirs(world):
-    """Each partition is told of by one shard, with its size."""
-    said = tool(world, "LogDirsCommand", "--describe", "--topic-list", "sizes")
-    assert len(set(re.findall(r'"broker":(\d+)', said))) == SHARDS, said
-    sizes = re.findall(r'"partition":"(sizes-\d+)","size":(\d+)', said)
-    assert len(sizes) == len(dict(sizes)) == 6, said
+    """Checks that exactly one shard reports each partition, with the right size."""
+    output = tool(world, "LogDirsCommand", "--describe", "--topic-list", "sizes")
+    assert len(set(re.findall(r'"broker":(\d+)', output))) == SHARDS, output
+    sizes = re.findall(r'"partition":"(sizes-\d+)","size":(\d+)', output)
+    assert len(sizes) == len(dict(sizes)) == 6, output
     total = sum(int(size) for _, size in sizes)
     least = RECORDS * RECORD_BYTES
-    assert least <= total <= least * 1.05, f"{total} bytes of {least}: {said}"
+    assert least <= total <= least * 1.05, f"{total} bytes reported for {least} produced: {output}"
 
 
 def consumer_groups(world, groups):
     listed = Counter(tool(world, "consumer.group.ConsumerGroupCommand", "--list").split())
-    assert listed == Counter(groups), f"listed {listed}, there are {groups}"
-    said = tool(world, "consumer.group.ConsumerGroupCommand", "--describe", "--all-groups", "--offsets")
-    missing = [group for group in groups if group not in said]
-    assert not missing, f"not described: {missing}: {said}"
+    assert listed == Counter(groups), f"listed {listed}, expected {groups}"
+    output = tool(world, "consumer.group.ConsumerGroupCommand", "--describe", "--all-groups", "--offsets")
+    missing = [group for group in groups if group not in output]
+    assert not missing, f"not described: {missing}: {output}"
 
 
 def brokers_are_shards(world):
@@ -81,10 +81,10 @@ def brokers_are_shards(world):
     assert world.port not in [node.port for node in nodes.values()], nodes
 
 
-def nothing_crosses(world):
-    told = counted(world)
-    assert told.get("commits", 0) > 0, told
-    assert "mesh_requests" not in told, f"{told['mesh_requests']} requests crossed over: {told}"
+def no_cross_shard_requests(world):
+    counters = counted(world)
+    assert counters.get("wal_writes", 0) > 0, counters
+    assert "cross_shard_requests" not in counters, f"{counters['cross_shard_requests']} cross-shard requests: {counters}"
 
 
 def check(name, act, *words):
@@ -92,31 +92,31 @@ def check(name, act, *words):
     try:
         act(*words)
         print(f"PASS direct {name}, {time.monotonic() - began:.1f} s", flush=True)
-    except Exception as error:  # noqa: BLE001 - whatever went wrong is the report
+    except Exception as error:  # noqa: BLE001 - any exception is reported as a failure
         print(f"FAIL direct {name}: {error}", flush=True)
 
 
 def main():
     work, classes = sys.argv[1:]
-    world, lanes = World(Path(work), 6000, FLAGS), []
+    world, lanes = TestBroker(Path(work), 6000, FLAGS), []
     try:
         of = clients(world.address, classes)
         for name, protocols in PROTOCOLS.items():
             for protocol in protocols:
-                lane = Lane(of[name], protocol, f"direct-{name}-{protocol}", world.work / "errors")
+                lane = TestGroup(of[name], protocol, f"direct-{name}-{protocol}", world.work / "errors")
                 lane.label += ", direct"
                 lanes.append(lane)
         world.topics([lane.topic for lane in lanes])
-        check("the brokers are the shards", brokers_are_shards, world)
+        check("each shard is advertised as a broker", brokers_are_shards, world)
         steps = Steps(lanes)
         world.produce([lane.topic for lane in lanes])
-        steps.all("two members share", begin("a", "b"), shared)
+        steps.all("two members split the partitions", begin("a", "b"), shared)
         finish(world, steps)
         check("a Java producer to many partitions", java_producer, world)
-        check("kafka-log-dirs tells each partition once, and its size", log_dirs, world)
+        check("kafka-log-dirs lists each partition once, with its size", log_dirs, world)
         check("kafka-consumer-groups lists each group once", consumer_groups, world, [lane.group for lane in lanes])
-        check("the matrix of franz-go", franz_go, world)
-        check("no request crossed over", nothing_crosses, world)
+        check("the franz-go matrix", franz_go, world)
+        check("no cross-shard requests", no_cross_shard_requests, world)
     finally:
         for lane in lanes:
             for process in lane.members.values():

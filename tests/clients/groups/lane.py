@@ -1,17 +1,16 @@
-"""One group of one client: its members' processes, what they tell, and what must hold of it.
+"""One consumer group of one client under test: its member processes, their events, and the invariants.
 
-A member tells, a line each:
+A member prints one line per event:
 
-    NAME + P...          these partitions were assigned to it
-    NAME - P...          these were taken from it
-    NAME R P OFFSET VALUE    it was given a record
-    NAME C P:OFFSET...   the broker has acknowledged its commit
-    NAME E TEXT          anything else, for whoever looks for a fault
+    NAME + P...              partitions assigned
+    NAME - P...              partitions revoked
+    NAME R P OFFSET VALUE    record received
+    NAME C P:OFFSET...       commit acknowledged by the broker
+    NAME E TEXT              other diagnostics
 
-All members of a lane write to one pipe, a line at once, so the lines come in the order in which
-things happened and a kill tears none. What must hold: within one assignment offsets go on without a
-gap; the first record of an assignment is not from before what had been committed by then; each
-record is the one that was acknowledged at its offset.
+All members of a group write whole lines atomically to one pipe, so events arrive in order and a kill cannot truncate
+a line. Invariants: offsets are contiguous within an assignment; the first record of an assignment is not below the
+offset committed at that time; each record equals the one that was acknowledged at its offset.
 """
 import os
 import signal
@@ -22,11 +21,11 @@ import time
 PARTITIONS = 6
 
 
-class Broken(Exception):
+class CheckFailed(Exception):
     pass
 
 
-class Lane:
+class TestGroup:
     def __init__(self, client, protocol, topic, errors):
         self.label = f"{client.name} {protocol}"
         self.client, self.protocol = client, protocol
@@ -35,16 +34,16 @@ class Lane:
         self.lock = threading.Lock()
         self.members = {}
         self.begun = 0
-        self.last = {}  # partition -> (member, when)
+        self.last = {}  # partition -> (last member to read it, time)
         self.seen = {}  # (partition, offset) -> value
         self.committed = {}  # partition -> offset, as acknowledged
-        self.stints = {}  # (member, partition) -> [floor, next offset or None]
+        self.assignments = {}  # (member, partition) -> [committed offset when assigned, next offset or None]
         self.moves = {}  # member -> its + and - lines
-        self.complaints = []
+        self.diagnostics = []
         self.left = []
-        self.ends = {}  # (member, partition) -> the offset behind what it was given when it lost it
-        self.absent = []  # some acknowledged records that nobody was given
-        self.broken = None
+        self.ends = {}  # (member, partition) -> the member's next offset when the partition was revoked
+        self.absent = []  # a sample of the acknowledged records that no member received
+        self.failure = None
         self.reader, self.writer = os.pipe()
         threading.Thread(target=self._read, args=(os.fdopen(self.reader, "rb"),), daemon=True).start()
 
@@ -68,17 +67,17 @@ class Lane:
         self.members.pop(name).wait()
 
     def leave(self, *names):
-        """SIGTERM: they are to end by themselves, and well."""
+        """Sends SIGTERM to the members and expects a clean exit."""
         for name in names:
             self.members[name].send_signal(signal.SIGTERM)
         for name in names:
             try:
                 status = self.members[name].wait(30)
             except subprocess.TimeoutExpired as late:
-                raise Broken(f"{name} did not leave within 30 s") from late
+                raise CheckFailed(f"{name} did not leave within 30 s") from late
             del self.members[name]
             if status != 0:
-                raise Broken(f"{name} left with status {status}")
+                raise CheckFailed(f"{name} exited with status {status}")
             self.left.append(name)
 
     def end(self):
@@ -86,7 +85,7 @@ class Lane:
             self.kill(name)
         os.close(self.writer)
 
-    # What they tell.
+    # Member events.
 
     def _read(self, pipe, name=None):
         with pipe:
@@ -95,18 +94,18 @@ class Lane:
                 text = self.client.translate(name, text) if name else text
                 if text:
                     with self.lock:
-                        self._tell(text)
+                        self._handle_event(text)
 
-    def _tell(self, line):
+    def _handle_event(self, line):
         member, what, *rest = line.split(" ", 2)
         rest = rest[0] if rest else ""
         if what in "+-":
             self.moves.setdefault(member, []).append(line)
             for partition in map(int, rest.split()):
-                if (member, partition) in self.stints:
-                    self.ends[member, partition] = self.stints.pop((member, partition))[1]
+                if (member, partition) in self.assignments:
+                    self.ends[member, partition] = self.assignments.pop((member, partition))[1]
                 if what == "+":
-                    self.stints[member, partition] = [self.committed.get(partition, 0), None]
+                    self.assignments[member, partition] = [self.committed.get(partition, 0), None]
         elif what == "R":
             partition, offset, value = rest.split(" ", 2)
             self._record(member, int(partition), int(offset), value)
@@ -115,52 +114,52 @@ class Lane:
                 partition, offset = map(int, each.split(":"))
                 self.committed[partition] = max(offset, self.committed.get(partition, 0))
         else:
-            self.complaints.append(line)
+            self.diagnostics.append(line)
 
     def _record(self, member, partition, offset, value):
-        stint = self.stints.setdefault((member, partition), [self.committed.get(partition, 0), None])
-        floor, following = stint
+        assignment = self.assignments.setdefault((member, partition), [self.committed.get(partition, 0), None])
+        floor, following = assignment
         if following is None and offset < floor:
-            self._break(f"{member} was given {partition}:{offset} again, {floor} had been committed")
+            self._fail(f"{member} received {partition}:{offset} again, although {floor} was committed")
         if following is not None and offset != following:
-            self._break(f"{member} was given {partition}:{offset} after {following - 1}")
+            self._fail(f"{member} received {partition}:{offset} after {following - 1}")
         if self.seen.setdefault((partition, offset), value) != value:
-            self._break(f"{partition}:{offset} is {value!r}, and was {self.seen[partition, offset]!r}")
-        stint[1] = offset + 1
+            self._fail(f"{partition}:{offset} is {value!r}, but was {self.seen[partition, offset]!r}")
+        assignment[1] = offset + 1
         self.last[partition] = (member, time.monotonic())
 
-    def _break(self, why):
-        self.broken = self.broken or why
+    def _fail(self, why):
+        self.failure = self.failure or why
 
-    # What is waited for.
+    # Wait conditions.
 
-    def share(self, mark, names):
-        """Whether since `mark` each partition was read, by these members and by each of them."""
+    def is_consumed_by(self, mark, names):
+        """Returns whether every partition was read since time `mark`, and the last readers are exactly `names`."""
         with self.lock:
-            if self.broken:
-                raise Broken(self.broken)
+            if self.failure:
+                raise CheckFailed(self.failure)
             for name in names:
                 process = self.members.get(name)
                 if process is not None and process.poll() is not None:
-                    raise Broken(f"{name} ended with status {process.returncode}")
+                    raise CheckFailed(f"{name} exited with status {process.returncode}")
             readers = [self.last.get(partition) for partition in range(PARTITIONS)]
         if any(each is None or each[1] < mark for each in readers):
             return False
         return {member for member, _ in readers} == set(names)
 
     def owned(self, name):
-        """The partitions that `name` was the last to read."""
+        """Returns the partitions whose most recent reader is `name`."""
         with self.lock:
             return {partition for partition, (member, _) in self.last.items() if member == name}
 
     def missing(self, acknowledged):
-        """How many of the acknowledged records, value by (partition, offset), nobody was given."""
+        """Returns how many records of `acknowledged`, a {(partition, offset): value} map, no member received."""
         with self.lock:
-            if self.broken:
-                raise Broken(self.broken)
+            if self.failure:
+                raise CheckFailed(self.failure)
             for where, value in acknowledged.items():
                 if where in self.seen and self.seen[where] != value:
-                    raise Broken(f"{where} is {self.seen[where]!r}, not {value!r} as sent")
+                    raise CheckFailed(f"{where} is {self.seen[where]!r}, not {value!r} as sent")
             gone = {where for where in acknowledged if where not in self.seen}
             for name in self.left if self.client.drops_one else []:
                 following = {(partition, after) for (who, partition), after in self.ends.items() if who == name}
@@ -172,4 +171,4 @@ class Lane:
     def state(self):
         with self.lock:
             last = {partition: member for partition, (member, _) in sorted(self.last.items())}
-            return f"last readers {last}, members {sorted(self.members)}, absent {self.absent}, said {self.complaints[-3:]}"
+            return f"last readers {last}, members {sorted(self.members)}, missing records {self.absent}, diagnostics {self.diagnostics[-3:]}"

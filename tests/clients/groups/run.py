@@ -1,10 +1,11 @@
 #!/usr/bin/env python3
-"""Consumer groups of every client, in each protocol it has, while records are produced.
+"""Tests consumer groups of every client, in each protocol that it supports, while records are being produced.
 
-  groups/run.py WORK CLASSES [NAME...]    in WORK, with the compiled Java member; NAME: only these clients
+  groups/run.py WORK CLASSES [NAME...]
 
-All groups go through the same steps at the same time; a group that fails one is left behind. One
-line a step and group, as the runner counts them.
+WORK is the working directory, CLASSES contains the compiled Java member, and NAME selects clients. All groups run
+the same steps concurrently; a group that fails a step skips the rest. Prints one PASS or FAIL line per step and
+group.
 """
 import sys
 import time
@@ -12,8 +13,8 @@ from pathlib import Path
 
 from admin import describe, reset
 from clients import clients
-from lane import Broken, Lane
-from world import World
+from lane import CheckFailed, TestGroup
+from world import TestBroker
 
 from waiting import wait_until
 
@@ -27,15 +28,15 @@ PROTOCOLS = {
     "kafkajs": ["roundrobin"],
 }
 STATIC = {"java": ["range", "consumer"], "confluent": ["range", "consumer"], "aiokafka": ["roundrobin"]}
-# This version of franz-go never says in the new protocol that a static member goes for a while.
+# In the KIP-848 protocol, this franz-go version never signals that a static member is leaving temporarily.
 STATIC["franz-go"] = ["range"]
-# With the assignor of its classic members. (librdkafka's cooperative one puts data of its own into
-# assignments: the coordinator takes it for a custom assignor and does not convert such a group.)
+# The clients tested for protocol migration, with their classic assignor. librdkafka's cooperative assignor adds user
+# data to assignments, so the coordinator treats it as a custom assignor and does not convert the group.
 MIGRATING = {"java": "cooperative", "confluent": "range"}
 
 
 class Steps:
-    """Carries the same step out for all lanes that are still in it."""
+    """Runs each step for all groups that have not failed yet."""
 
     def __init__(self, lanes):
         self.lanes = list(lanes)
@@ -57,30 +58,30 @@ class Steps:
             wait_until(step, are_done, WITHIN_S)
         except TimeoutError as error:
             for lane in waiting:
-                self._left_behind(lane, step, f"{error}: {lane.state()}")
+                self._fail_group(lane, step, f"{error}: {lane.state()}")
         print(f"     {step}: {time.monotonic() - began:.1f} s", file=sys.stderr, flush=True)
 
     def _try(self, lane, step, act):
-        """What `act` says, or None if it failed, with which the lane is out."""
+        """Returns the truth value of `act(lane)`. If it raises, marks the group as failed and returns None."""
         try:
             return bool(act(lane))
-        except Exception as error:  # noqa: BLE001 - whatever went wrong is the report
-            self._left_behind(lane, step, error)
+        except Exception as error:  # noqa: BLE001 - any exception is reported as a failure
+            self._fail_group(lane, step, error)
             return None
 
-    def _left_behind(self, lane, step, why):
+    def _fail_group(self, lane, step, why):
         print(f"FAIL groups {lane.label}: {step}: {why}", flush=True)
         self.lanes.remove(lane)
         lane.end()
 
 
 def expect(lane, *roles):
-    """Sets the members that are to share the partitions from now on."""
+    """Sets the members that are expected to own the partitions from now on."""
     lane.expected = [getattr(lane, role) for role in roles]
 
 
 def shared(lane, mark):
-    return lane.share(mark, lane.expected)
+    return lane.is_consumed_by(mark, lane.expected)
 
 
 def begin(*roles, **more):
@@ -101,21 +102,21 @@ def gone(role, how):
     return act
 
 
-def floors(world, lane):
-    """What the broker has committed now: not less than what it had acknowledged."""
+def check_commits(world, lane):
+    """Checks that the broker's committed offsets are not below any commit that it acknowledged."""
     with lane.lock:
         acknowledged = dict(lane.committed)
     has = world.committed(lane.group, lane.topic)
     behind = {each: (offset, has.get(each)) for each, offset in acknowledged.items() if has.get(each, -1) < offset}
     if behind:
-        raise Broken(f"commits were lost: {behind}")
-    # kcat does not tell of its commits.
+        raise CheckFailed(f"commits were lost: {behind}")
+    # kcat does not report its commits, so adopt the broker's values.
     with lane.lock:
         lane.committed.update({each: max(offset, lane.committed.get(each, 0)) for each, offset in has.items()})
 
 
 def finish(world, steps):
-    world.produced()
+    world.stop_producing()
     steps.all(
         "every acknowledged record was read",
         lambda lane: None,
@@ -129,7 +130,7 @@ def finish(world, steps):
             ends[partition] = max(offset + 1, ends.get(partition, 0))
         has = world.committed(lane.group, lane.topic)
         if has != ends:
-            raise Broken(f"committed {has}, and the ends are {ends}")
+            raise CheckFailed(f"committed offsets are {has}, but the log end offsets are {ends}")
 
     steps.all("all leave, with everything committed", leave)
 
@@ -137,26 +138,26 @@ def finish(world, steps):
 def rebalances(world, lanes):
     steps = Steps(lanes)
     world.produce([lane.topic for lane in lanes])
-    steps.all("two members share", begin("a", "b"), shared)
+    steps.all("two members split the partitions", begin("a", "b"), shared)
     steps.all("a third joins", begin("c"), shared)
     steps.all("one leaves", gone("b", lambda lane, name: lane.leave(name)), shared)
 
     def kill(lane, name):
-        floors(world, lane)
+        check_commits(world, lane)
         lane.kill(name)
 
     steps.all("kill -9 of a member", gone("c", kill), shared)
-    steps.all("another comes back", begin("d"), shared)
+    steps.all("a replacement joins", begin("d"), shared)
     for lane in list(steps.lanes):
-        floors(world, lane)
+        check_commits(world, lane)
     world.kill()
     world.start()
-    steps.all("kill -9 of the broker", lambda lane: floors(world, lane), shared)
+    steps.all("kill -9 of the broker", lambda lane: check_commits(world, lane), shared)
     finish(world, steps)
 
 
 def restart(lane, how):
-    """The member of an instance comes back at once: the other one must not notice."""
+    """Restarts a static member immediately. The other member must not see a rebalance."""
     with lane.lock:
         lane.before = list(lane.moves.get(lane.b, []))
     lane.had = lane.owned(lane.a)
@@ -164,15 +165,15 @@ def restart(lane, how):
     begin("a", session_ms=30_000, instance="a")(lane)
 
 
-def unnoticed(lane, mark):
+def no_rebalance(lane, mark):
     if not shared(lane, mark):
         return False
     if lane.owned(lane.a) != lane.had:
-        raise Broken(f"the instance had {lane.had}, and has {lane.owned(lane.a)}")
+        raise CheckFailed(f"the static member had {lane.had}, but now has {lane.owned(lane.a)}")
     with lane.lock:
         now = lane.moves.get(lane.b, [])
     if now != lane.before:
-        raise Broken(f"the other member noticed: {now[len(lane.before):]}")
+        raise CheckFailed(f"the other member was rebalanced: {now[len(lane.before):]}")
     return True
 
 
@@ -184,18 +185,18 @@ def static(world, lanes):
         begin("a", session_ms=30_000, instance="a")(lane)
         begin("b", session_ms=30_000, instance="b")(lane)
 
-    steps.all("static members share", both, shared)
-    steps.all("a static member comes back", lambda lane: restart(lane, lambda lane, name: lane.leave(name)), unnoticed)
+    steps.all("static members split the partitions", both, shared)
+    steps.all("a static member rejoins", lambda lane: restart(lane, lambda lane, name: lane.leave(name)), no_rebalance)
     classic = Steps(lane for lane in steps.lanes if lane.protocol != "consumer")
-    # The new protocol does not give an instance to another member until the first has gone.
-    classic.all("a killed static member comes back", lambda lane: restart(lane, Lane.kill), unnoticed)
+    # The KIP-848 protocol does not give an instance ID to a new member until the old member has left.
+    classic.all("a killed static member rejoins", lambda lane: restart(lane, TestGroup.kill), no_rebalance)
     for lane in set(steps.lanes) - set(classic.lanes):
         classic.lanes.append(lane)
     finish(world, classic)
 
 
 def migration(world, lanes):
-    """Members change the protocol one by one, both ways; offsets nobody reads from stay as they are."""
+    """Migrates members between protocols one at a time, in both directions. Offsets of other topics must not change."""
     untouched = "untouched"
     world.topics([untouched])
     steps = Steps(lanes)
@@ -205,10 +206,10 @@ def migration(world, lanes):
 
     def check(kind):
         def act(lane):
-            floors(world, lane)
+            check_commits(world, lane)
             found = describe(world, lane.group, untouched)
             if found != (kind, {each: 7 for each in range(6)}):
-                raise Broken(f"the group is {found}")
+                raise CheckFailed(f"the group is {found}")
 
         return act
 
@@ -219,16 +220,16 @@ def migration(world, lanes):
 
         return act
 
-    steps.all("two of the classic protocol share", begin("a", "b"), shared)
-    steps.all("it is a classic group", check("Classic"))
-    steps.all("one comes back with the new protocol", instead("a", "consumer"), shared)
-    steps.all("it is a new group with a classic member", check("Consumer"))
-    steps.all("the other comes back with the new protocol", instead("b", "consumer"), shared)
-    steps.all("it is a new group", check("Consumer"))
-    steps.all("one goes back to the classic protocol", instead("b", None), shared)
-    steps.all("it is still a new group", check("Consumer"))
-    steps.all("the other goes back, too", instead("a", None), shared)
-    steps.all("it is a classic group again", check("Classic"))
+    steps.all("two classic members split the partitions", begin("a", "b"), shared)
+    steps.all("the group type is classic", check("Classic"))
+    steps.all("one member upgrades to the consumer protocol", instead("a", "consumer"), shared)
+    steps.all("the group type is consumer, with one classic member", check("Consumer"))
+    steps.all("the other member upgrades", instead("b", "consumer"), shared)
+    steps.all("the group type is consumer", check("Consumer"))
+    steps.all("one member downgrades to the classic protocol", instead("b", None), shared)
+    steps.all("the group type is still consumer", check("Consumer"))
+    steps.all("the other member downgrades", instead("a", None), shared)
+    steps.all("the group type is classic again", check("Classic"))
     finish(world, steps)
 
 
@@ -239,7 +240,7 @@ def main():
     def lanes(world, kind, protocols):
         of = clients(world.address, classes)
         made = [
-            Lane(of[name], protocol, f"{kind}-{name}-{protocol}", world.work / "errors")
+            TestGroup(of[name], protocol, f"{kind}-{name}-{protocol}", world.work / "errors")
             for name, several in protocols.items()
             if not names or name in names
             for protocol in several
@@ -253,7 +254,7 @@ def main():
         ("static", 30_000, STATIC, static),
         ("migrate", 30_000, {name: [MIGRATING[name]] for name in MIGRATING}, migration),
     ):
-        world, made = World(work / kind, session_ms), []
+        world, made = TestBroker(work / kind, session_ms), []
         try:
             made = lanes(world, kind, protocols)
             run(world, made)

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""kafka-consumer-groups against this broker and a real Kafka: groups/tools.py WORK CLASSES"""
+"""Compares kafka-consumer-groups output on Tailwater and Apache Kafka: groups/tools.py WORK CLASSES"""
 import os
 import subprocess
 import sys
@@ -12,7 +12,7 @@ work, classes = sys.argv[1:]
 os.mkdir(work)
 started = []
 try:
-    # As Kafka's is started: nobody waits for more members of a new group.
+    # Match the Kafka broker's configuration: no initial rebalance delay.
     started.append(brokers.start_ours(work, ["--set", "group.initial.rebalance.delay.ms=0"]))
     started.append(brokers.start_kafka(work))
     for each in started:

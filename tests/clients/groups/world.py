@@ -1,4 +1,4 @@
-"""The broker under test, and a producer that never stops while the groups read."""
+"""The broker under test, and a background producer that runs while the groups consume."""
 import sys
 import threading
 import time
@@ -13,7 +13,7 @@ from waiting import wait_until  # noqa: E402
 from lane import PARTITIONS  # noqa: E402
 
 
-class World:
+class TestBroker:
     def __init__(self, work, consumer_session_ms, flags=()):
         self.work = Path(work)
         self.work.mkdir(parents=True)
@@ -27,14 +27,14 @@ class World:
         self.log = open(self.work / "broker.log", "ab")
         self.start()
         self.acknowledged = {}  # topic -> {(partition, offset): value}
-        self.refused = []
+        self.errors = []
         self.sending = threading.Event()
         self.sender = None
 
     def start(self):
         self.broker, self.address = brokers.start_ours(self.work, self.flags, self.port, self.log)
         brokers.wait_port(self.broker, self.address)
-        # One of its own for each start: what one still waits for when its broker goes is lost.
+        # Use a new admin client after each restart, because requests pending when the broker died are lost.
         self.admin = AdminClient({"bootstrap.servers": self.address, "reconnect.backoff.max.ms": 500, "log_level": 2})
 
     def kill(self):
@@ -46,18 +46,18 @@ class World:
             future.result(20)
 
     def produce(self, topics):
-        """From now on to all partitions, a record to each ten times a second, until `produced`."""
+        """Starts producing ten records per second to every partition, until `stop_producing` is called."""
         self.acknowledged.update({topic: {} for topic in topics})
         self.sending.set()
         self.sender = threading.Thread(target=self._send, args=(topics,), daemon=True)
         self.sender.start()
 
-    def produced(self):
-        """Ends it; all that was sent is acknowledged then, or it raises."""
+    def stop_producing(self):
+        """Stops the producer. Raises unless every record sent was acknowledged."""
         self.sending.clear()
         self.sender.join(90)
-        if self.sender.is_alive() or self.refused:
-            raise AssertionError(f"the producer ended badly: {self.refused[:2]}")
+        if self.sender.is_alive() or self.errors:
+            raise AssertionError(f"the producer failed: {self.errors[:2]}")
 
     def _send(self, topics):
         config = {"bootstrap.servers": self.address, "enable.idempotence": True, "reconnect.backoff.max.ms": 500}
@@ -65,7 +65,7 @@ class World:
 
         def delivered(error, message):
             if error is not None:
-                self.refused.append(error)
+                self.errors.append(error)
             else:
                 where = message.partition(), message.offset()
                 self.acknowledged[message.topic()][where] = message.value().decode()
@@ -81,10 +81,10 @@ class World:
             while (left := until - time.monotonic()) > 0:
                 producer.poll(left)
         if producer.flush(60):
-            self.refused.append("records that were never answered")
+            self.errors.append("some records were never acknowledged")
 
     def committed(self, group, topic):
-        """The group's offsets as the broker has them, by partition."""
+        """Returns the group's committed offsets on the broker, by partition."""
         wanted = [TopicPartition(topic, each) for each in range(PARTITIONS)]
 
         def partitions():
@@ -92,12 +92,12 @@ class World:
             try:
                 return asked[group].result(20).topic_partitions
             except KafkaException as error:
-                # A broker that has just started reads the groups first, and says so.
+                # After a restart, the coordinator returns this error until it has loaded the groups.
                 if error.args[0].code() != KafkaError.COORDINATOR_LOAD_IN_PROGRESS:
                     raise
                 return None
 
-        found = wait_until(f"the broker has read {group}", partitions, 30)
+        found = wait_until(f"the coordinator has loaded {group}", partitions, 30)
         return {each.partition: each.offset for each in found if each.offset >= 0}
 
     def close(self):

@@ -16,8 +16,9 @@ import org.apache.kafka.common.serialization.ByteArrayDeserializer;
 import org.apache.kafka.common.serialization.ByteArraySerializer;
 
 /**
- * One member of a group that copies a topic, each batch in a transaction with its offsets, into the same partition
- * of another: Copy BOOTSTRAP FROM TO PROTOCOL NAME. The group is named as the second topic. It leaves at SIGTERM.
+ * A group member that copies each partition of one topic to the same partition of another. Each batch is written in
+ * one transaction with its consumer offsets. Usage: Copy BOOTSTRAP FROM TO PROTOCOL NAME. The group ID is TO. Exits
+ * on SIGTERM.
  */
 public final class Copy {
     private static volatile boolean leaving;
@@ -28,7 +29,7 @@ public final class Copy {
         try (var consumer = new KafkaConsumer<>(reading(args), keys, keys)) {
             consumer.subscribe(List.of(args[1]));
             while (!leaving) {
-                // Who was away for longer than a transaction may take is fenced, and begins anew.
+                // A producer that stalls beyond the transaction timeout is fenced, and is replaced by a new one.
                 try (var producer = new KafkaProducer<>(writing(args), new ByteArraySerializer(), new ByteArraySerializer())) {
                     producer.initTransactions();
                     copy(consumer, producer, args[2]);
@@ -60,7 +61,7 @@ public final class Copy {
         }
     }
 
-    /** The offsets behind what was sent. */
+    /** Sends the records and returns the consumer offsets to commit. */
     private static Map<TopicPartition, OffsetAndMetadata> send(
         ConsumerRecords<byte[], byte[]> records, KafkaProducer<byte[], byte[]> producer, String to) {
         Map<TopicPartition, OffsetAndMetadata> next = new HashMap<>();
@@ -71,7 +72,7 @@ public final class Copy {
         return next;
     }
 
-    /** What was given out and not committed is to be given out again. */
+    /** Seeks back to the committed offsets, so that uncommitted records are consumed again. */
     private static void rewind(KafkaConsumer<byte[], byte[]> consumer) {
         var committed = consumer.committed(consumer.assignment());
         for (var where : consumer.assignment()) {

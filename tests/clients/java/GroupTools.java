@@ -24,8 +24,8 @@ import org.apache.kafka.common.utils.Exit;
 import org.apache.kafka.tools.consumer.group.ConsumerGroupCommand;
 
 /**
- * kafka-consumer-groups, step by step, against this broker and a real Kafka in the same state: what it
- * prints must be the same, but for ids and ports that a process makes up. usage: GroupTools OURS KAFKA
+ * Runs a sequence of kafka-consumer-groups commands against Tailwater and Apache Kafka in the same state. The output
+ * must be identical except for generated IDs and ports. Usage: GroupTools OURS KAFKA
  */
 public final class GroupTools {
     private static final PrintStream OUT = System.out;
@@ -33,7 +33,7 @@ public final class GroupTools {
     private static final long BASE = Instant.now().minus(Duration.ofHours(60)).toEpochMilli();
     private static final String RESET = "--reset-offsets --group empty --topic lines ";
 
-    /** The live members of one broker, polled by a thread each. */
+    /** A live group member, polled by its own thread. */
     private static final class Member extends Thread {
         private final KafkaConsumer<String, String> consumer;
         private final List<TopicPartition> has = new ArrayList<>();
@@ -96,7 +96,7 @@ public final class GroupTools {
             String ours = run(args[0], step);
             String kafka = run(args[1], step);
             if (step.startsWith("--describe --group new") && !step.contains("--offsets")) {
-                // Kafka raises the epoch of a new group twice at its first join, this broker once.
+                // Kafka bumps a new group's epoch twice on the first join; Tailwater bumps it once.
                 kafka = kafka.replaceAll(" 3\\b", " 2");
             }
             boolean same = ours.equals(kafka);
@@ -153,7 +153,7 @@ public final class GroupTools {
         return all;
     }
 
-    /** The same groups everywhere: two members in each protocol, and a group that is empty. */
+    /** Creates the fixture groups: one with two members for each protocol, and one empty group. */
     private static List<Member> prepare(String bootstrap) throws Exception {
         Properties config = new Properties();
         config.put("bootstrap.servers", bootstrap);
@@ -193,13 +193,13 @@ public final class GroupTools {
         long deadline = System.nanoTime() + TimeUnit.SECONDS.toNanos(60);
         while (!holds.getAsBoolean()) {
             if (System.nanoTime() > deadline) {
-                throw new AssertionError("the groups do not come about");
+                throw new AssertionError("timed out waiting for the fixture groups");
             }
             Thread.sleep(20);
         }
     }
 
-    /** What it prints, in the order of its lines' text, without what a process makes up. */
+    /** Runs the tool and returns its output lines, sorted and with generated IDs and ports masked. */
     private static String run(String bootstrap, String step) {
         var printed = new ByteArrayOutputStream();
         var stream = new PrintStream(printed, true, StandardCharsets.UTF_8);

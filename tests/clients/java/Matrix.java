@@ -25,7 +25,7 @@ import org.apache.kafka.common.header.internals.RecordHeader;
 import org.apache.kafka.common.serialization.ByteArrayDeserializer;
 import org.apache.kafka.common.serialization.ByteArraySerializer;
 
-/** The Java client: admin, every codec and acks level, consuming by assignment. */
+/** Tests the Java client: admin requests, every codec and acks level, and consuming by manual assignment. */
 public final class Matrix {
     private static final int OFFSET = 17;
     private static final int TIMED = 23;
@@ -122,7 +122,7 @@ public final class Matrix {
             long deadline = System.nanoTime() + TimeUnit.SECONDS.toNanos(20);
             while (consumer.position(where) < end) {
                 if (System.nanoTime() > deadline) {
-                    throw new AssertionError("nothing more after " + got.size() + " records");
+                    throw new AssertionError("timed out after " + got.size() + " records");
                 }
                 consumer.poll(Duration.ofMillis(500)).forEach(got::add);
             }

@@ -17,8 +17,8 @@ import org.apache.kafka.common.TopicPartition;
 import org.apache.kafka.common.serialization.StringDeserializer;
 
 /**
- * One member of a group: it tells of each assignment, record and commit in a line of its own, each
- * written at once, and leaves at SIGTERM. What the lines mean stands in groups/lane.py.
+ * A consumer group member that prints one line, atomically, per assignment, record and commit, and exits on SIGTERM.
+ * The output format is documented in groups/lane.py.
  */
 public final class Member {
     private static final FileOutputStream OUT = new FileOutputStream(FileDescriptor.out);
@@ -88,20 +88,20 @@ public final class Member {
     private static final class Assignments implements ConsumerRebalanceListener {
         @Override
         public void onPartitionsAssigned(Collection<TopicPartition> partitions) {
-            tell("+", partitions);
+            report("+", partitions);
         }
 
         @Override
         public void onPartitionsRevoked(Collection<TopicPartition> partitions) {
-            tell("-", partitions);
+            report("-", partitions);
         }
 
         @Override
         public void onPartitionsLost(Collection<TopicPartition> partitions) {
-            tell("-", partitions);
+            report("-", partitions);
         }
 
-        private static void tell(String sign, Collection<TopicPartition> partitions) {
+        private static void report(String sign, Collection<TopicPartition> partitions) {
             say(sign + partitions.stream().map(each -> " " + each.partition()).collect(Collectors.joining()));
         }
     }

@@ -17,7 +17,7 @@ import org.apache.kafka.common.errors.ProducerFencedException;
 import org.apache.kafka.common.serialization.StringDeserializer;
 import org.apache.kafka.common.serialization.StringSerializer;
 
-/** The Java client's transactions; transactions.py tells what each client's test does. */
+/** Tests the Java client's transactions. The scenario is described in python/transactions.py. */
 public final class Transactions {
     private static final int PARTITIONS = 3;
     private static final int EACH = 20;
@@ -75,7 +75,10 @@ public final class Transactions {
         return new KafkaProducer<>(config, new StringSerializer(), new StringSerializer());
     }
 
-    /** Begins a transaction with records for each partition, and an offset of the group that is named as the topic. */
+    /**
+     * Begins a transaction, writes records to each partition, and adds an offset for the group named after the
+     * topic.
+     */
     private static void write(KafkaProducer<String, String> producer, String word, long offset) {
         producer.beginTransaction();
         for (int i = 0; i < PARTITIONS * EACH; i++) {
@@ -106,10 +109,10 @@ public final class Transactions {
             consumer.seekToBeginning(all);
             var ends = consumer.endOffsets(all);
             long deadline = System.nanoTime() + TimeUnit.SECONDS.toNanos(20);
-            // EndTxn is answered before its markers are written: the ends may be older.
+            // EndTxn returns before the markers are written, so the end offsets may be stale.
             while (got.stream().anyMatch(each -> each.size() < wanted.size())
                 || all.stream().anyMatch(each -> consumer.position(each) < ends.get(each))) {
-                check(System.nanoTime() < deadline, isolation + ": nothing more after " + got);
+                check(System.nanoTime() < deadline, isolation + ": timed out after receiving " + got);
                 consumer.poll(Duration.ofMillis(500)).forEach(one -> got.get(one.partition()).add(one.value()));
             }
             check(got.equals(Collections.nCopies(PARTITIONS, wanted)), isolation + ": " + got);

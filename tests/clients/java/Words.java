@@ -37,7 +37,7 @@ public final class Words {
         config.put("default.value.serde", Serdes.StringSerde.class);
         config.put("num.stream.threads", 2);
         config.put("auto.offset.reset", "earliest");
-        // A member that was killed is missed soon.
+        // Detect a killed member quickly.
         config.put("session.timeout.ms", 6000);
         config.put("heartbeat.interval.ms", 500);
         config.put("reconnect.backoff.max.ms", 500);

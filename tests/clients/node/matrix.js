@@ -1,5 +1,5 @@
-// kafkajs: every codec and acks level, and a group that reads it all again. The runner has librdkafka
-// compare what it wrote, byte for byte.
+// Tests kafkajs with every codec and acks level, then consumes the records in a group. The runner also reads them
+// with librdkafka and compares them byte for byte.
 const fs = require("fs");
 const { Kafka, CompressionTypes, CompressionCodecs, logLevel } = require("kafkajs");
 const snappy = require("snappyjs");
@@ -24,7 +24,7 @@ const words = (variable, otherwise) => (process.env[variable] || otherwise).spli
 const types = Object.fromEntries(words("CODECS", Object.keys(all).join(" ")).map((name) => [name, all[name]]));
 const levels = words("ACKS", "0 1 all").map((acks) => (acks === "all" ? -1 : Number(acks)));
 
-// How to log in, over TLS, if anybody asks.
+// Returns the TLS and SASL options if SASL_MECHANISM is set.
 function secured() {
   const { SASL_MECHANISM, SASL_USER, SASL_PASSWORD, SASL_TOKEN, SSL_CA } = process.env;
   if (!SASL_MECHANISM) return {};
@@ -35,7 +35,7 @@ function secured() {
   return { ssl: { ca: [fs.readFileSync(SSL_CA, "utf8")] }, sasl: { mechanism: SASL_MECHANISM.toLowerCase(), ...who } };
 }
 
-// kafkajs keeps headers in an object: a repeated one is an array, and null cannot be said.
+// kafkajs stores headers in an object: a repeated header is an array, and a null value cannot be represented.
 function headers(pairs) {
   const all = {};
   for (const [name, value] of pairs) {
@@ -45,10 +45,10 @@ function headers(pairs) {
   return all;
 }
 
-// One group reads all topics, and commits; its admin client finds the offsets.
+// Consumes the topics in one group, then checks the committed offsets with the admin client.
 async function readInGroup(kafka, admin, messages) {
   const levels = ["0", "1", "all"];
-  // It can compress the others by the libraries given to it, and open these by itself.
+  // kafkajs has built-in decompression only for these codecs; the others are registered for compression only.
   const plain = ["none", "gzip"].flatMap((name) => levels.map((acks) => `${run}-kafkajs-${name}-${acks}`));
   const groupId = `${run}-kafkajs`;
   try {
@@ -106,7 +106,7 @@ async function main() {
       }
     }
   }
-  // It reads all of them.
+  // The group test needs the topics of the full matrix.
   if (!process.env.CODECS) await readInGroup(kafka, admin, messages);
   await admin.disconnect();
   process.exit(0);

@@ -1,4 +1,4 @@
-// One member of a group with kafkajs; what its lines mean stands in groups/lane.py.
+// A consumer group member using kafkajs. The output format is documented in groups/lane.py.
 const fs = require("fs");
 const { Kafka, logLevel } = require("kafkajs");
 
@@ -18,7 +18,7 @@ async function main() {
     rebalanceTimeout: 30000,
     maxWaitTimeInMs: 100,
   });
-  // Each join gives all that the member is to read.
+  // Each join event carries the member's complete assignment.
   consumer.on(consumer.events.GROUP_JOIN, ({ payload }) =>
     say(["+", ...(payload.memberAssignment[topic] || [])].join(" "))
   );

@@ -1,4 +1,4 @@
-// kafkajs's transactions; python/transactions.py tells what each client's test does.
+// Tests kafkajs transactions. The scenario is described in python/transactions.py.
 const { Kafka, logLevel } = require("kafkajs");
 
 const [bootstrap] = process.argv.slice(2);
@@ -8,7 +8,7 @@ const EACH = 20;
 const kafka = new Kafka({ brokers: [bootstrap], logLevel: logLevel.NOTHING });
 const values = (word) => Array.from({ length: EACH }, (_, i) => `${word} ${i}`);
 
-// A transaction with records for each partition, and an offset of the group that is named as the topic.
+// Begins a transaction, writes records to each partition, and adds an offset for the group named after the topic.
 async function write(producer, word, offset) {
   const transaction = await producer.transaction();
   const messages = PARTITIONS.flatMap((partition) => values(word).map((value) => ({ partition, value })));
@@ -18,7 +18,7 @@ async function write(producer, word, offset) {
   return transaction;
 }
 
-// It cannot tell where a partition ends, and so reads until there is as much as there should be.
+// kafkajs cannot detect the end of a partition, so consume until the expected number of records has arrived.
 async function compare(readUncommitted, ...words) {
   const wanted = words.flatMap(values);
   const groupId = `${topic}-${readUncommitted}-${words.length}`;
@@ -61,7 +61,7 @@ async function main() {
   await compare(false, "kept", "also kept", "last");
   const [committed] = await admin.fetchOffsets({ groupId: topic, topics: [topic] });
   const { offset } = committed.partitions.find(({ partition }) => partition === 0);
-  if (offset !== "8") throw new Error(`${offset} is committed, not 8`);
+  if (offset !== "8") throw new Error(`committed offset is ${offset}, expected 8`);
 }
 
 main().then(

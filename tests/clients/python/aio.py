@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""aiokafka: admin, every codec and acks level, consuming by assignment."""
+"""Tests aiokafka: admin requests, every codec and acks level, and consuming by manual assignment."""
 import asyncio
 import os
 import ssl

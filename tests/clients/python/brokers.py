@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Starts a broker for a test: this one, or a real Kafka of one node from Maven's jars.
+"""Starts a broker for a test: Tailwater, or a single-node Apache Kafka from the Maven jars.
 
-  brokers.py DIR [KEY=VALUE...]   a real Kafka; prints its address and process id once it answers,
-                                  and ends it when standard input ends
+  brokers.py DIR [KEY=VALUE...]   starts Kafka, prints its address and process ID once it accepts
+                                  connections, and kills it when standard input is closed
 """
 import contextlib
 import os
@@ -16,16 +16,16 @@ from waiting import wait_until
 
 CLIENTS = Path(__file__).resolve().parents[1]
 CLUSTER_ID = "5L6g3nShT-eMCtK--X86sw"
-# What Kafka's own scripts start its broker with (kafka-server-start.sh, kafka-run-class.sh).
+# The JVM options of Kafka's own start scripts (kafka-server-start.sh, kafka-run-class.sh).
 JVM = (
     "-Xmx1G -Xms1G -server -XX:+UseG1GC -XX:MaxGCPauseMillis=20 -XX:InitiatingHeapOccupancyPercent=35 "
     "-XX:+ExplicitGCInvokesConcurrent -XX:MaxInlineLevel=15 -Djava.awt.headless=true"
 ).split()
-# CI measures nothing, and the optimising compiler takes more time there than it saves.
+# CI does not measure performance, and in its short runs the optimizing JIT compiler costs more time than it saves.
 JVM += ["-XX:TieredStopAtLevel=1"] if os.environ.get("CI") else []
 
 
-# Below those that the kernel gives to connections, which could take one before its broker does.
+# Stay below the ephemeral port range, where an outgoing connection could take a port before the broker binds it.
 PORTS = iter(random.sample(range(10_000, 32_768), 2_000))
 
 
@@ -43,7 +43,7 @@ def jars():
 
 
 def start_kafka(work, configs=(), more=""):
-    """The process and the address of a new one; `configs` are lines KEY=VALUE."""
+    """Starts Kafka with the extra KEY=VALUE lines in `configs`. Returns the process and its address."""
     port, controller = free_port(), free_port()
     config = Path(work) / "server.properties"
     config.write_text(
@@ -70,28 +70,28 @@ def start_kafka(work, configs=(), more=""):
 
 
 AUTHORIZER = "org.apache.kafka.metadata.authorizer.StandardAuthorizer"
-# Whoever comes to the plain listener may everything; the other asks for a password.
-RIGHTS = [f"authorizer.class.name={AUTHORIZER}", "super.users=User:ANONYMOUS", "sasl.enabled.mechanisms=SCRAM-SHA-256,SCRAM-SHA-512"]
-RIGHTS.append(f"delegation.token.secret.key={os.urandom(16).hex()}")
+# Clients of the plaintext listener are super users; the SASL listener requires a password.
+ACL_CONFIGS = [f"authorizer.class.name={AUTHORIZER}", "super.users=User:ANONYMOUS", "sasl.enabled.mechanisms=SCRAM-SHA-256,SCRAM-SHA-512"]
+ACL_CONFIGS.append(f"delegation.token.secret.key={os.urandom(16).hex()}")
 
 
-def guarded(start, work):
-    """A broker that checks rights, and its address where clients log in."""
+def start_with_acls(start, work):
+    """Starts a broker that enforces ACLs. Returns the process, the plaintext address and the SASL address."""
     port = free_port()
-    guarded_at = f"127.0.0.1:{port}"
+    sasl_address = f"127.0.0.1:{port}"
     if start is start_ours:
         plain = free_port()
-        own = [f"listeners=PLAINTEXT://127.0.0.1:{plain},SASL_PLAINTEXT://{guarded_at}"]
-        flags = [word for line in RIGHTS + own for word in ("--set", line)]
-        return *start(work, flags, port=plain), guarded_at
+        own = [f"listeners=PLAINTEXT://127.0.0.1:{plain},SASL_PLAINTEXT://{sasl_address}"]
+        flags = [word for line in ACL_CONFIGS + own for word in ("--set", line)]
+        return *start(work, flags, port=plain), sasl_address
     module = "org.apache.kafka.common.security.scram.ScramLoginModule required;"
     jaas = [f"listener.name.sasl_plaintext.scram-sha-{bits}.sasl.jaas.config={module}" for bits in (256, 512)]
     jaas.append("listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,SASL_PLAINTEXT:SASL_PLAINTEXT")
-    return *start(work, [*RIGHTS, *jaas], more=f",SASL_PLAINTEXT://{guarded_at}"), guarded_at
+    return *start(work, [*ACL_CONFIGS, *jaas], more=f",SASL_PLAINTEXT://{sasl_address}"), sasl_address
 
 
 def start_ours(work, flags=(), port=None, log=subprocess.DEVNULL):
-    """The process and the address of this project's broker on `work`/ours."""
+    """Starts Tailwater with the data directory `work`/ours. Returns the process and its address."""
     binary = os.environ.get("BROKER_BIN") or CLIENTS.parents[1] / "target" / "release" / "tailwater"
     address = f"127.0.0.1:{port or free_port()}"
     shards = [] if "--shards" in flags else ["--shards", "2"]
@@ -101,10 +101,10 @@ def start_ours(work, flags=(), port=None, log=subprocess.DEVNULL):
 
 
 def wait_port(process, address, seconds=60):
-    """Until it takes connections."""
+    """Waits until the broker accepts connections."""
     host, port = address.split(":")
 
-    def takes_connections():
+    def accepts_connections():
         try:
             socket.create_connection((host, int(port)), 1).close()
             return True
@@ -113,7 +113,7 @@ def wait_port(process, address, seconds=60):
                 raise SystemExit(f"the broker at {address} did not start") from None
             return False
 
-    wait_until(f"the broker at {address} takes connections", takes_connections, seconds)
+    wait_until(f"the broker at {address} accepts connections", accepts_connections, seconds)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The commands of the built binary: target/release/tailwater, or $BROKER_BIN."""
+"""Runs commands of the built binary: target/release/tailwater, or $BROKER_BIN."""
 import json
 import os
 import re
@@ -9,7 +9,7 @@ BINARY = os.environ.get("BROKER_BIN") or Path(__file__).resolve().parents[3] / "
 
 
 class Cli:
-    """The commands with one broker for a target."""
+    """Runs CLI commands against one broker."""
 
     def __init__(self, name, address, home):
         self.name, self.address = name, address
@@ -19,17 +19,17 @@ class Cli:
         pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE, **options}
         return subprocess.Popen([str(BINARY), *map(str, words)], env=self.environment, **pipes)
 
-    def ends(self, *words, status=0, says="", stdin=None):
-        """Its output; `says` is looked for in what goes to standard error."""
+    def run(self, *words, status=0, says="", stdin=None):
+        """Runs a command and returns its stdout. Asserts the exit status, and that stderr matches the regex `says`."""
         source = {"stdin": subprocess.PIPE} if stdin is not None else {}
         process = self.start(*words, **source)
         out, err = process.communicate(stdin, timeout=300)
-        assert process.returncode == status, f"{words} ended with {process.returncode}: {err.decode()}"
-        assert re.search(says, err.decode()), f"{words} said {err.decode()!r}, not {says!r}"
+        assert process.returncode == status, f"{words} exited with status {process.returncode}: {err.decode()}"
+        assert re.search(says, err.decode()), f"{words} printed {err.decode()!r}, expected a match for {says!r}"
         return out
 
     def text(self, *words, **options):
-        return self.ends(*words, **options).decode()
+        return self.run(*words, **options).decode()
 
     def rows(self, *words, **options):
-        return json.loads(self.ends(*words, "--format", "json", **options))
+        return json.loads(self.run(*words, "--format", "json", **options))

@@ -1,5 +1,7 @@
-"""Opens a page of the console in chromium, clicks into its canvas so many columns from the right, and prints the
-page's text: click.py URL COLUMN"""
+"""Opens a console page in Chromium, clicks its canvas COLUMN columns from the right, and prints the page's text.
+
+Usage: click.py URL COLUMN
+"""
 import json
 import os
 import re
@@ -22,15 +24,15 @@ CLICK = """(async () => {
 })()"""
 
 
-def ask(port, url, expression):
-    """What the page says; nothing if it is not there yet."""
+def evaluate(port, url, expression):
+    """Evaluates a JavaScript expression in the page. Returns None if the page has not loaded yet."""
     with urllib.request.urlopen(f"http://127.0.0.1:{port}/json") as pages:
         page = next((page for page in json.load(pages) if page["url"].startswith(url.partition("#")[0])), None)
     if page is None:
         return None
     socket = websocket.create_connection(page["webSocketDebuggerUrl"], timeout=30)
-    asked = {"expression": expression, "awaitPromise": True, "returnByValue": True}
-    socket.send(json.dumps({"id": 1, "method": "Runtime.evaluate", "params": asked}))
+    params = {"expression": expression, "awaitPromise": True, "returnByValue": True}
+    socket.send(json.dumps({"id": 1, "method": "Runtime.evaluate", "params": params}))
     return json.loads(socket.recv()).get("result", {}).get("result", {}).get("value")
 
 
@@ -43,9 +45,9 @@ def main():
         browser = subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
         try:
             port = next(found[1] for line in browser.stderr if (found := re.search(r"ws://127.0.0.1:(\d+)/", line)))
-            # Until the page is there, another one is asked, and goes.
-            said = wait_until("the page answers", lambda: ask(port, url, CLICK % int(column)))
-            print(said)
+            # Retry: an early evaluation may run in the initial blank page, which is then replaced.
+            text = wait_until("the page has loaded", lambda: evaluate(port, url, CLICK % int(column)))
+            print(text)
         finally:
             browser.kill()
             browser.wait()

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Commits offsets of some groups, many times each, and prints the last of each.
+"""Commits many offsets for several groups, and prints the last offset per group and partition.
 
-usage: commits.py HOST:PORT TOPIC FIRST [NAME=VALUE...]
-The last arguments are configurations for __consumer_offsets. Only the last commits are in open segments.
+Usage: commits.py HOST:PORT TOPIC FIRST [NAME=VALUE...]
+The trailing arguments are configs for __consumer_offsets. Only the final commits remain in active segments.
 """
 import sys
 
@@ -15,7 +15,7 @@ GROUPS, ROUNDS = 4, 25
 admin = AdminClient({"bootstrap.servers": BOOTSTRAP})
 try:
     admin.create_topics([NewTopic(TOPIC, 2, 1)])[TOPIC].result(20)
-except Exception as error:  # noqa: BLE001 - made by an earlier call
+except Exception as error:  # noqa: BLE001 - the topic may exist from an earlier run
     if "exists" not in str(error):
         raise
 
@@ -42,13 +42,13 @@ def configure(*pairs):
     admin.incremental_alter_configs([resource])[resource].result(20)
 
 
-commit(0, 0, FIRST)  # Now the topic is there.
+commit(0, 0, FIRST)  # Creates __consumer_offsets.
 configure("segment.ms=86400000", *sys.argv[4:])
 for offset in range(FIRST + 1, FIRST + ROUNDS):
     for group in range(GROUPS):
         for partition in range(2):
             commit(group, partition, offset)
-# The next append closes a segment that is older than this, and so each.
+# With segment.ms=1, the next append to each partition rolls its active segment.
 configure("segment.ms=1")
 for group in range(GROUPS):
     for partition in range(2):

@@ -1,4 +1,4 @@
-"""What both Python clients share: the vectors, the comparison, the lines the runner counts."""
+"""Helpers shared by the Python client tests: test vectors, record comparison and result reporting."""
 import base64
 import json
 import os
@@ -8,14 +8,14 @@ import traceback
 
 CODECS = os.environ.get("CODECS", "none gzip snappy lz4 zstd").split()
 ACKS = os.environ.get("ACKS", "0 1 all").split()
-MECHANISM = os.environ.get("SASL_MECHANISM")  # how to log in, over TLS; without one nobody has to
+MECHANISM = os.environ.get("SASL_MECHANISM")  # SASL mechanism, used over TLS; unset for no authentication
 RUN = os.environ.get("RUN", "run")
 OFFSET = 17
 TIMED = 23
 
 
 def secured():
-    """What librdkafka needs to log in."""
+    """Returns librdkafka's TLS and SASL settings, or none if no mechanism is set."""
     if not MECHANISM:
         return {}
     config = {"security.protocol": "SASL_SSL", "ssl.ca.location": os.environ["SSL_CA"], "sasl.mechanisms": MECHANISM}
@@ -41,13 +41,13 @@ def vectors():
 
 
 VECTORS = list(vectors())
-if os.environ.get("NULL_HEADERS_AS_EMPTY"):  # what kafkajs can say
+if os.environ.get("NULL_HEADERS_AS_EMPTY"):  # kafkajs cannot send null header values
     for v in VECTORS:
         v["headers"] = [(k, h if h is not None else b"") for k, h in v["headers"]]
 
 
 def compare(got, first):
-    """Every byte of what was read against the vectors from `first` on."""
+    """Compares the consumed records byte for byte with the test vectors from index `first`."""
     want = VECTORS[first:]
     if len(got) != len(want):
         raise AssertionError(f"{len(got)} records, expected {len(want)}")
@@ -60,11 +60,11 @@ def compare(got, first):
 
 
 def report(name, test):
-    """One line a test, which the runner counts."""
+    """Runs a test and prints one PASS or FAIL line, which the runner counts."""
     try:
         test()
         print(f"PASS {name}", flush=True)
-    except Exception as error:  # noqa: BLE001 - whatever went wrong is the report
+    except Exception as error:  # noqa: BLE001 - any exception is reported as a failure
         if os.environ.get("VERBOSE"):
             traceback.print_exc(file=sys.stderr)
         print(f"FAIL {name}: {type(error).__name__}: {error}", flush=True)

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""confluent-kafka (librdkafka): admin, every codec and acks level, consuming by assignment."""
+"""Tests confluent-kafka (librdkafka): admin requests, every codec and acks level, and manual assignment."""
 import sys
 
 from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
@@ -9,7 +9,7 @@ from common import ACKS, CODECS, OFFSET, RUN, TIMED, VECTORS, compare, report, s
 
 BOOTSTRAP = sys.argv[1]
 admin = AdminClient({**secured(), "bootstrap.servers": BOOTSTRAP})
-admin.poll(1 if secured().get("oauth_cb") else 0)  # which asks for the token
+admin.poll(1 if secured().get("oauth_cb") else 0)  # triggers the OAuth token callback
 
 
 def create(topic, partitions=1, **config):
@@ -61,7 +61,7 @@ def read(topic, start, count, partition=0, at=None):
         while len(got) < count:
             message = consumer.poll(20)
             if message is None:
-                raise AssertionError(f"nothing more after {len(got)} records")
+                raise AssertionError(f"timed out after {len(got)} records")
             if message.error():
                 raise AssertionError(str(message.error()))
             got.append(

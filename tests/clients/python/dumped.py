@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Checks what DumpLogSegments --offsets-decoder has printed; prints how many commits there are.
+"""Checks the output of DumpLogSegments --offsets-decoder, and prints the number of offset commit records.
 
-usage: dumped.py DUMP LAST   where LAST has a line a group and partition: GROUP TOPIC PARTITION OFFSET
+Usage: dumped.py DUMP LAST, where LAST has one line per group and partition: GROUP TOPIC PARTITION OFFSET
 """
 import json
 import re
@@ -24,5 +24,5 @@ for line in last.split("\n")[:-1]:
     group, topic, partition, offset = line.split(" ")
     wanted[(group, topic, int(partition))] = int(offset)
 found = {where: offsets[-1] for where, offsets in committed.items()}
-assert found == wanted, f"{found} and not {wanted}"
+assert found == wanted, f"found {found}, expected {wanted}"
 print(sum(len(offsets) for offsets in committed.values()))

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""kcat: produces lines with keys and headers by every codec and acks level, reads them back."""
+"""Tests kcat: produces lines with keys and headers for every codec and acks level, and consumes them."""
 import json
 import subprocess
 import sys
@@ -48,7 +48,7 @@ def cell(codec, acks):
         everything = read(topic, "beginning")
         compare(everything, 0)
         compare(read(topic, str(OFFSET)), OFFSET)
-        # Lines of one batch can share a millisecond: the first record at or after it is right.
+        # Records in one batch can share a timestamp, so expect the first record at or after it.
         at = everything[TIMED]["ts"]
         compare(read(topic, f"s@{at}"), next(g["offset"] for g in everything if g["ts"] >= at))
 
@@ -56,7 +56,7 @@ def cell(codec, acks):
 
 
 def group():
-    """A group reads a part, and resumes where it stopped."""
+    """Checks that a group consumes part of a topic and resumes where it stopped."""
     topic = f"{RUN}-kcat-group"
     kcat("-P", "-t", topic, "-p", "0", input="\n".join(f"line {i}" for i in range(40)) + "\n")
     got = []

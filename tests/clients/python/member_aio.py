@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""One member of a group with aiokafka; what its lines mean stands in groups/lane.py."""
+"""A consumer group member using aiokafka. The output format is documented in groups/lane.py."""
 import asyncio
 import os
 import signal
@@ -15,7 +15,7 @@ def say(line):
     os.write(1, f"{NAME} {line}\n".encode())
 
 
-class Told(ConsumerRebalanceListener):
+class RebalanceReporter(ConsumerRebalanceListener):
     def on_partitions_assigned(self, assigned):
         say(" ".join(["+", *(str(each.partition) for each in assigned)]))
 
@@ -37,7 +37,7 @@ async def main():
         enable_auto_commit=False,
         fetch_max_wait_ms=100,
     )
-    consumer.subscribe([TOPIC], listener=Told())
+    consumer.subscribe([TOPIC], listener=RebalanceReporter())
     await consumer.start()
     while not leaving.is_set():
         ends = {}

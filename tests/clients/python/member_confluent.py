@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""One member of a group with confluent-kafka; what its lines mean stands in groups/lane.py."""
+"""A consumer group member using confluent-kafka. The output format is documented in groups/lane.py."""
 import os
 import signal
 import sys
@@ -19,12 +19,12 @@ def say(line):
     os.write(1, f"{NAME} {line}\n".encode())
 
 
-def told(sign):
+def reporter(sign):
     return lambda _, partitions: say(" ".join([sign, *(str(each.partition) for each in partitions)]))
 
 
 def config():
-    all_of_them = {
+    settings = {
         "bootstrap.servers": BOOTSTRAP,
         "group.id": GROUP,
         "client.id": NAME,
@@ -34,15 +34,15 @@ def config():
         "fetch.wait.max.ms": 100,
     }
     if PROTOCOL == "consumer":
-        all_of_them["group.protocol"] = "consumer"
+        settings["group.protocol"] = "consumer"
     else:
-        all_of_them["session.timeout.ms"] = int(SESSION_MS)
-        all_of_them["heartbeat.interval.ms"] = 500
+        settings["session.timeout.ms"] = int(SESSION_MS)
+        settings["heartbeat.interval.ms"] = 500
         strategy = "cooperative-sticky" if PROTOCOL == "cooperative" else "range"
-        all_of_them["partition.assignment.strategy"] = strategy
+        settings["partition.assignment.strategy"] = strategy
     if INSTANCE:
-        all_of_them["group.instance.id"] = INSTANCE[0]
-    return all_of_them
+        settings["group.instance.id"] = INSTANCE[0]
+    return settings
 
 
 def commit(consumer, ends):
@@ -60,7 +60,7 @@ def commit(consumer, ends):
 
 signal.signal(signal.SIGTERM, leave)
 members = Consumer(config())
-members.subscribe([TOPIC], on_assign=told("+"), on_revoke=told("-"), on_lost=told("-"))
+members.subscribe([TOPIC], on_assign=reporter("+"), on_revoke=reporter("-"), on_lost=reporter("-"))
 while not leaving:
     next_ones = {}
     for message in members.consume(num_messages=200, timeout=0.1):

@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""Transactions with confluent-kafka (librdkafka) and with aiokafka: transactions.py HOST:PORT
+"""Tests transactions with confluent-kafka (librdkafka) and aiokafka: transactions.py HOST:PORT
 
-Each client's test, here and in the other languages, does the same. A producer writes to all partitions and
-commits an offset of a group, in transactions that it commits, aborts and commits. read_committed must show what
-was committed, read_uncommitted everything, in order. Then a second producer with the same transactional id
-begins while the first has a transaction open: the first is fenced, and what it wrote last never shows.
+The tests for the clients in other languages use the same scenario. A producer runs three transactions (commit,
+abort, commit), each of which writes to all partitions and includes a group offset. read_committed must return the
+committed records and read_uncommitted all records, in order. Then a second producer with the same transactional ID
+starts while the first has an open transaction: the first must be fenced, and its last records must stay invisible.
 """
 import asyncio
 import sys
@@ -31,17 +31,17 @@ def values(word):
 
 
 def read(topic, isolation):
-    """The values of each partition, up to the end that this level of isolation sees."""
+    """Returns the values in each partition, up to the end offset visible at this isolation level."""
     config = {"bootstrap.servers": BOOTSTRAP, "group.id": "unused", "enable.auto.commit": False}
     consumer = Consumer({**config, "isolation.level": isolation, "enable.partition.eof": True})
     got, open_ones = [[] for _ in range(PARTITIONS)], set(range(PARTITIONS))
     consumer.assign([TopicPartition(topic, partition, 0) for partition in range(PARTITIONS)])
     while open_ones:
         message = consumer.poll(20)
-        assert message is not None, f"{isolation}: nothing more after {got}"
+        assert message is not None, f"{isolation}: timed out after receiving {got}"
         if message.error() is None:
             got[message.partition()].append(message.value())
-        elif message.error().code() == KafkaError._PARTITION_EOF:  # noqa: SLF001 - its only name
+        elif message.error().code() == KafkaError._PARTITION_EOF:  # noqa: SLF001 - there is no public alias
             open_ones.discard(message.partition())
         else:
             raise KafkaException(message.error())
@@ -51,8 +51,8 @@ def read(topic, isolation):
 
 def compare(topic, isolation, *words):
     wanted = [value for word in words for value in values(word)]
-    # EndTxn is answered before its markers are written.
-    wait_until("all has come", lambda: min(map(len, read(topic, isolation))) >= len(wanted), 20)
+    # EndTxn returns before the markers are written.
+    wait_until("all records are visible", lambda: min(map(len, read(topic, isolation))) >= len(wanted), 20)
     got = read(topic, isolation)
     assert got == [wanted] * PARTITIONS, f"{isolation}: {got}"
 
@@ -60,7 +60,7 @@ def compare(topic, isolation, *words):
 def compare_offset(topic, offset):
     asked = [ConsumerGroupTopicPartitions(topic, [TopicPartition(topic, 0)])]
     [committed] = admin.list_consumer_group_offsets(asked, require_stable=True)[topic].result(20).topic_partitions
-    assert committed.offset == offset, f"{committed.offset} is committed, not {offset}"
+    assert committed.offset == offset, f"committed offset is {committed.offset}, expected {offset}"
 
 
 def confluent():

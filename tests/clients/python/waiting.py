@@ -1,13 +1,13 @@
-"""The one way in which these tests wait for something."""
+"""The polling helper that all these tests use to wait for a condition."""
 import time
 
 
-def wait_until(what, is_so, seconds=60):
-    """Asks `is_so` again and again until its answer is true, and returns that answer."""
+def wait_until(what, condition, seconds=60):
+    """Polls `condition` until it returns a truthy value, and returns that value."""
     until, pause = time.monotonic() + seconds, 0.001
-    while not (answer := is_so()):
+    while not (result := condition()):
         if time.monotonic() > until:
-            raise TimeoutError(f"not within {seconds} s: {what}")
+            raise TimeoutError(f"timed out after {seconds} s waiting until {what}")
         time.sleep(pause)
         pause = min(2 * pause, 0.05)
-    return answer
+    return result

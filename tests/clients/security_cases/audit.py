@@ -20,11 +20,11 @@ DELETE_GROUPS, INCREMENTAL_ALTER_CONFIGS, OFFSET_DELETE = 42, 44, 47
 
 
 def start(work, log):
-    """The process, the address of a super user's listener, and that of a SASL listener."""
+    """Starts the broker. Returns the process, the super user listener's address and the SASL listener's address."""
     port, sasl = brokers.free_port(), f"127.0.0.1:{brokers.free_port()}"
     (work / "jwks.json").write_text('{"keys":[]}')
     configs = [
-        *brokers.RIGHTS[:2], brokers.RIGHTS[-1], f"listeners=PLAINTEXT://127.0.0.1:{port},SASL_PLAINTEXT://{sasl}",
+        *brokers.ACL_CONFIGS[:2], brokers.ACL_CONFIGS[-1], f"listeners=PLAINTEXT://127.0.0.1:{port},SASL_PLAINTEXT://{sasl}",
         "sasl.enabled.mechanisms=SCRAM-SHA-256,PLAIN,OAUTHBEARER", f"sasl.oauthbearer.jwks.endpoint.url=file://{work}/jwks.json",
     ]  # fmt: skip
     flags = ["--shards", "1", "--audit-log", f"{work}/audit", *(word for line in configs for word in ("--set", line))]
@@ -65,7 +65,7 @@ def change_topic_and_group(address):
 
 def administer(cli, sasl):
     """Floods the log with denials, then makes changes. Returns a delegation token's id and password."""
-    cli.ends("users", "add", "bob", stdin=f"{PASSWORD}\n".encode())
+    cli.run("users", "add", "bob", stdin=f"{PASSWORD}\n".encode())
     with Connection(sasl) as bob, Connection(cli.address) as admin:
         bob.scram("bob", PASSWORD)
         _, _, token, token_password = bob.create_token()
@@ -74,14 +74,14 @@ def administer(cli, sasl):
         admin.call(METADATA, 1, array([string("automatic")]))
     with Connection(sasl) as connection:
         connection.scram(token, token_password, ",tokenauth=true")
-    cli.ends("topics", "create", "orders", "-c", "retention.ms=1234567")
+    cli.run("topics", "create", "orders", "-c", "retention.ms=1234567")
     change_topic_and_group(cli.address)
-    cli.ends("topics", "delete", "orders", "-y")
-    cli.ends("acls", "allow", "bob", "read", "topic:sales")
-    cli.ends("acls", "remove", "bob", "-y")
-    cli.ends("quotas", "set", "--user", "bob", "produce=1000000")
-    cli.ends("tokens", "expire", token, "-b", sasl, *login_options())
-    cli.ends("users", "remove", "bob", "-y")
+    cli.run("topics", "delete", "orders", "-y")
+    cli.run("acls", "allow", "bob", "read", "topic:sales")
+    cli.run("acls", "remove", "bob", "-y")
+    cli.run("quotas", "set", "--user", "bob", "produce=1000000")
+    cli.run("tokens", "expire", token, "-b", sasl, *login_options())
+    cli.run("users", "remove", "bob", "-y")
     return token, token_password
 
 
@@ -139,7 +139,7 @@ def check_stalled_sink(report):
         try:
             brokers.wait_port(process, sasl)
             cli = Cli("Tailwater", address, scratch)
-            cli.ends("users", "add", "bob", stdin=b"secret\n")
+            cli.run("users", "add", "bob", stdin=b"secret\n")
             with Connection(address) as admin, Connection(sasl) as bob:
                 acls = [b"\2" + string(f"t{n}") + b"\3" + string("User:bob") + string("*") + b"\3\3" for n in range(1500)]
                 admin.call(CREATE_ACLS, 1, array(acls))
@@ -175,6 +175,6 @@ def run(report):
     check_changes(report, lines, token)
     check_events(report, lines, token)
     report("log: a mechanism's name cannot forge a line", "X\\nFORGED" in logged and "\x1b" not in logged, logged[:600])
-    report("log: every failed authentication is counted", "\nfailed_logins 5\n" in logged, logged[-600:])
+    report("log: every failed authentication is counted", "\nauthentications_failure 5\n" in logged, logged[-600:])
     leaked = [secret for secret in (PASSWORD, token_password, *BEARER.split(".")) if secret in audit + logged]
     report("neither log contains a secret", not leaked, str(leaked))

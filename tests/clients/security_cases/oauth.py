@@ -81,7 +81,7 @@ class Provider:
         return b"".join(part.rjust(32, b"\0")[-32:] for part in (signature[4:r_end], signature[r_end + 2 :]))
 
     def token(self, header=None, raw="", **claims):
-        """A valid token with these changes. None removes a field, and `raw` is inserted into the claims' JSON."""
+        """Returns a valid token with these changes. None removes a field; `raw` is inserted into the claims' JSON."""
         header = {"alg": "RS256", "kid": "rsa", **(header or {})}
         claims = {"sub": "alice", "iat": self.now - 7200, "exp": self.now + 7200, **claims}
         texts = [json.dumps({name: value for name, value in part.items() if value is not None}) for part in (header, claims)]
@@ -90,7 +90,7 @@ class Provider:
 
 
 def token_cases(now):
-    """The listener, the changes to a valid token, and the expected principal."""
+    """Returns the cases as (listener, changes to a valid token, expected principal)."""
     strict, none = {"aud": "kafka", "iss": "https://idp"}, {"header": {"alg": "none"}}
     scoped = {**none, "email": "a@b", "scp": ["read", "write"]}
     accepted = [
@@ -128,7 +128,7 @@ def token_cases(now):
 
 
 def outcome(address, authenticate):
-    """The principal, None for error 58, or a description of anything else."""
+    """Returns the authenticated principal, None for error 58, or a description of any other outcome."""
     with Connection(address) as connection:
         try:
             code = authenticate(connection)
@@ -155,7 +155,7 @@ def check_tokens(check, addresses, provider):
 
 
 def check_scram(check, address, cli):
-    cli.ends("users", "add", "bob", stdin=b"secret\n")
+    cli.run("users", "add", "bob", stdin=b"secret\n")
 
     def scram(*words, **options):
         return outcome(address, lambda connection: connection.scram(*words, **options))
@@ -187,12 +187,12 @@ def check_stricter_than_kafka(check, address, provider, cli):
         with Connection(address) as connection:
             connection.oauth(provider.token(groups=groups))
             check(f"a delegation token for a member of {groups!r}", connection.create_token()[0], expected)
-    removed = outcome(address, lambda c: c.scram("bob", "secret", before_proof=lambda: cli.ends("users", "remove", "bob", "-y")))
+    removed = outcome(address, lambda c: c.scram("bob", "secret", before_proof=lambda: cli.run("users", "remove", "bob", "-y")))
     check("a user who is removed during the exchange", removed, None)
 
 
 def start(name, work, jwks):
-    """The process, the plaintext address, and the address of each listener."""
+    """Starts a broker. Returns the process, the plaintext address and the address of each listener."""
     addresses = {listener: f"127.0.0.1:{brokers.free_port()}" for listener in LISTENERS}
     listeners = "".join(f",{listener.upper()}://{address}" for listener, address in addresses.items())
     protocols = "".join(f",{listener.upper()}:SASL_PLAINTEXT" for listener in LISTENERS)

@@ -105,5 +105,5 @@ class Connection:
         return response.number(2)
 
     def principal(self):
-        """The authenticated name, which the response to an invalid token request reveals."""
+        """Returns the authenticated name, which the response to an invalid token request reveals."""
         return self.create_token([("Invalid", "x")])[1]

@@ -75,7 +75,7 @@ keytool -exportcert -rfc -alias own -keystore ec.jks -storepass $STORE | cat - x
 
 
 def store(kind, file, password=STORE_PASSWORD):
-    """The settings of a keystore or truststore in the working directory."""
+    """Returns the settings for a keystore or truststore in the working directory."""
     kind_of_file = {"p12": "PKCS12", "jks": "JKS", "jceks": "JCEKS"}.get(file.split(".")[-1], "PEM")
     settings = {f"ssl.{kind}.location": f"$WORK/{file}", f"ssl.{kind}.type": kind_of_file}
     return settings | ({f"ssl.{kind}.password": password} if password and kind_of_file != "PEM" else {})
@@ -91,7 +91,7 @@ def mutual(file, password=STORE_PASSWORD, rules="DEFAULT"):
 
 
 def inline(work, *files):
-    """PEM as a value with continuation lines."""
+    """Returns PEM files as one property value with continuation lines."""
     return " \\\n  ".join(line for file in files for line in (work / file).read_text().splitlines())
 
 
@@ -101,7 +101,7 @@ def inline_stores(work, key, chain, trust):
 
 
 def listeners(work):
-    """For each listener, its settings and the principal of each client certificate (None: no certificate)."""
+    """Returns each listener's settings and the expected principal per client certificate (None: no certificate)."""
     serves = {None: ANONYMOUS}
     only_y = {"of-y": "CN=of-y", "of-x": REJECTED, "broker": "CN=broker", "of-broker": REJECTED, None: REJECTED}
     named = "1.2.840.113549.1.9.1=#160d6a406578616d706c652e636f6d,CN=Jürgen,OU=dev+UID=7,O=Acme\\, Inc."

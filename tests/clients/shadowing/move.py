@@ -1,4 +1,4 @@
-"""A production moves: producers and a group leave the source for its shadow, which is promoted meanwhile."""
+"""Migration test: producers and a consumer group move from the source cluster to its shadow, which is promoted."""
 import itertools
 import json
 from concurrent.futures import ThreadPoolExecutor
@@ -13,9 +13,10 @@ CODECS = ["none", "gzip", "snappy", "lz4", "zstd"]
 TRANSACTION = 2_000
 
 
-class Writers:
-    """A producer for each codec. Records are numbered by their keys; each tenth is a tombstone, and each seventh
-    transaction is aborted."""
+class Producers:
+    """One transactional producer per codec. Each record's key is its sequence number; every tenth record is a
+    tombstone, and every seventh transaction is aborted.
+    """
 
     def __init__(self, address, counts):
         settings = lambda codec: {"bootstrap.servers": address, "transactional.id": codec, "compression.type": codec, **QUIET}  # noqa: E731
@@ -37,12 +38,12 @@ class Writers:
 
 
 def read(address, seen, records):
-    """The group reads so many more, and commits."""
+    """Consumes `records` more records in the group, and commits."""
     settings = {"group.id": "movers", "auto.offset.reset": "earliest", "enable.auto.commit": False, "fetch.queue.backoff.ms": 10}
     consumer = Consumer({"bootstrap.servers": address, **settings, **QUIET})
     consumer.subscribe([TOPIC])
     while records:
-        for message in wait_until("records come", lambda: consumer.consume(min(records, 10_000), 0.5), 120):
+        for message in wait_until("records arrive", lambda: consumer.consume(min(records, 10_000), 0.5), 120):
             assert not message.error(), message.error()
             seen.append(int(message.key()))
             records -= 1
@@ -53,25 +54,25 @@ def read(address, seen, records):
 def move(source, shadow, records):
     source.create(NewTopic(TOPIC, 6, 1, config={"segment.bytes": str(8 << 20)}))
     counts, seen = bytearray(), []
-    writers = Writers(source.address, counts)
-    with ThreadPoolExecutor() as beside:
+    writers = Producers(source.address, counts)
+    with ThreadPoolExecutor() as pool:
         for shards in (1, 2):
-            writing = beside.submit(writers.write, records // 2)
-            wait_until("half of it is written", lambda: writing.done() or len(counts) >= records * (2 * shards - 1) // 4, 600)
+            writing = pool.submit(writers.write, records // 2)
+            wait_until("half of the records are written", lambda: writing.done() or len(counts) >= records * (2 * shards - 1) // 4, 600)
             shadow.down()
             shadow.up(shards)
             writing.result()
         batches = shadow.same_segments(source, TOPIC)
         promotion = shadow.start("shadow", "promote", TOPIC, "--until-caught-up", "--quiet", "5s", "--format", "json")
-        reading = beside.submit(read, source.address, seen, sum(counts) // 2)
+        reading = pool.submit(read, source.address, seen, sum(counts) // 2)
         while not reading.done():
             writers.write(TRANSACTION)
         reading.result()
-        assert promotion.poll() is None, "it was promoted while the source was written to"
+        assert promotion.poll() is None, "the topic was promoted while the source was still being written to"
         out, err = promotion.communicate(timeout=300)
         assert promotion.returncode == 0 and b"although" not in err and b"again" not in err, err
-    assert [row["offset"] for row in json.loads(out)] == [row["to"] + row["behind"] for row in shadow.rows("shadow", "verify", TOPIC)]
-    Writers(shadow.address, counts).write(10 * TRANSACTION)
+    assert [row["offset"] for row in json.loads(out)] == [row["to"] + row["lag"] for row in shadow.rows("shadow", "verify", TOPIC)]
+    Producers(shadow.address, counts).write(10 * TRANSACTION)
     read(shadow.address, seen, sum(counts) - len(seen))
-    assert sorted(seen) == list(itertools.compress(itertools.count(), counts)), "the group has missed records, or read some twice"
-    return f"{len(counts)} records, {batches} batches dumped, {len(seen)} committed ones read once"
+    assert sorted(seen) == list(itertools.compress(itertools.count(), counts)), "the group missed or duplicated records"
+    return f"{len(counts)} records, {batches} batches dumped, {len(seen)} committed records read exactly once"

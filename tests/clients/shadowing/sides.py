@@ -1,4 +1,4 @@
-"""The two sides: a real Kafka of a controller and up to two brokers, and a shadow of it."""
+"""The two clusters in the shadow tests: Apache Kafka (a controller and up to two brokers) and its Tailwater shadow."""
 import re
 import signal
 import subprocess
@@ -24,17 +24,17 @@ def tool(name, *words):
 
 
 class Source(Cli):
-    """Anybody may do everything at `address`; at `guarded` broker 1 asks for a password."""
+    """The source cluster. Clients of `address` are super users; broker 1 also has a SASL listener at `sasl_address`."""
 
     def __init__(self, work):
         self.work, self.processes = Path(work), {}
         self.at = {node: f"127.0.0.1:{brokers.free_port()}" for node in (1, 2, CONTROLLER)}
-        self.guarded = f"localhost:{brokers.free_port()}"
+        self.sasl_address = f"localhost:{brokers.free_port()}"
         super().__init__("Kafka", f"{self.at[1]},{self.at[2]}", work)
         self.admin = AdminClient({"bootstrap.servers": self.address, **QUIET})
 
     def properties(self, node):
-        listeners = {1: f"PLAINTEXT://{self.at[1]},SASL_PLAINTEXT://{self.guarded}", 2: f"PLAINTEXT://{self.at[2]}"}
+        listeners = {1: f"PLAINTEXT://{self.at[1]},SASL_PLAINTEXT://{self.sasl_address}", 2: f"PLAINTEXT://{self.at[2]}"}
         module = "org.apache.kafka.common.security.scram.ScramLoginModule required;"
         return [
             f"process.roles={'broker' if node in listeners else 'controller'}",
@@ -42,7 +42,7 @@ class Source(Cli):
             f"listeners={listeners.get(node, f'CONTROLLER://{self.at[node]}')}",
             f"controller.quorum.voters={CONTROLLER}@{self.at[CONTROLLER]}",
             f"log.dirs={self.work}/{node}",
-            *brokers.RIGHTS,
+            *brokers.ACL_CONFIGS,
             *(f"listener.name.sasl_plaintext.scram-sha-{bits}.sasl.jaas.config={module}" for bits in (256, 512)),
             *"""controller.listener.names=CONTROLLER auto.create.topics.enable=false group.initial.rebalance.delay.ms=0
             listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,SASL_PLAINTEXT:SASL_PLAINTEXT
@@ -60,7 +60,7 @@ class Source(Cli):
                 subprocess.run(java("kafka.tools.StorageTool", "format", "-t", brokers.CLUSTER_ID, "-c", config), check=True, capture_output=True)
             self.processes[node] = subprocess.Popen(java("kafka.Kafka", config), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         for node in set(nodes) - {CONTROLLER}:
-            wait_until(f"broker {node} serves", lambda at=self.at[node]: at.encode() in self.start("info", "-b", at).communicate()[0], 180)
+            wait_until(f"broker {node} is ready", lambda at=self.at[node]: at.encode() in self.start("info", "-b", at).communicate()[0], 180)
 
     def down(self, node, how=signal.SIGKILL):
         process = self.processes.pop(node)
@@ -72,21 +72,21 @@ class Source(Cli):
 
     def create(self, new):
         self.admin.create_topics([new])[new.topic].result(60)
-        wait_until(f"{new.topic} is there", lambda: self.partitions(new.topic))
+        wait_until(f"{new.topic} exists", lambda: self.partitions(new.topic))
         for node in set(self.processes) - {CONTROLLER}:
             listed = lambda at=self.at[node]: self.start("topics", "list", "-b", at).communicate()[0].split()
             wait_until(f"broker {node} knows {new.topic}", lambda listed=listed: new.topic.encode() in listed())
 
     def segments(self, topic, index):
-        """The leader's."""
+        """Returns the segment files of the partition's leader."""
         return sorted((self.work / str(self.partitions(topic)[index].leader) / f"{topic}-{index}").glob("*.log"))
 
 
 class Shadow(Cli):
-    """Runs within a `with`."""
+    """A Tailwater shadow process, used as a context manager."""
 
     def __init__(self, work, *flags):
-        self.work, self.flags, self.operators = Path(work), flags, f"127.0.0.1:{brokers.free_port()}"
+        self.work, self.flags, self.admin_address = Path(work), flags, f"127.0.0.1:{brokers.free_port()}"
         super().__init__("shadow", f"127.0.0.1:{brokers.free_port()}", str(work))
         self.work.mkdir()
 
@@ -100,50 +100,52 @@ class Shadow(Cli):
         self.down()
 
     def up(self, shards=2):
-        own = ["--listen", self.address, "--admin", self.operators, "--data-dir", self.work / "data", "--shards", shards]
+        own = ["--listen", self.address, "--admin", self.admin_address, "--data-dir", self.work / "data", "--shards", shards]
         with (self.work / "log").open("a") as log, (self.work / "block").open("w") as block:
             self.process = self.start("shadow", *self.flags, *own, "--wal-size", "128MiB", "--refresh", "500ms", stdout=block, stderr=log)
-        wait_until("the shadow has started", lambda: "  shadow  " in self.block() or self.process.poll() is not None)
+        wait_until("the shadow has started", lambda: "  shadow  " in self.banner() or self.process.poll() is not None)
         assert self.process.poll() is None, (self.work / "log").read_text()
 
     def down(self, how=signal.SIGKILL):
         self.process.send_signal(how)
         self.process.wait()
 
-    def block(self):
+    def banner(self):
         return (self.work / "block").read_text()
 
     def status(self, topic):
         return next((row for row in self.rows("shadow", "status") if row["topic"] == topic), {})
 
-    def says(self, topic, words):
-        wait_until(f"it says {words!r} of {topic}", lambda: words in (self.status(topic).get("remark") or ""))
+    def wait_for_message(self, topic, words):
+        wait_until(f"the status of {topic} contains {words!r}", lambda: words in (self.status(topic).get("message") or ""))
 
-    def equals(self, topic, *flags):
-        """Waits until `shadow verify` finds the whole of the source here. Its rows."""
+    def wait_in_sync(self, topic, *flags):
+        """Waits until `shadow verify` reports that the topic is fully mirrored. Returns its rows."""
 
         def rows():
             try:
-                found = self.status(topic).get("behind") == 0 and self.rows("shadow", "verify", topic, *flags)
+                found = self.status(topic).get("lag") == 0 and self.rows("shadow", "verify", topic, *flags)
             except AssertionError:
                 return None
-            return found and all(row["behind"] == 0 for row in found) and found
+            return found and all(row["lag"] == 0 for row in found) and found
 
         return wait_until(f"{topic} equals its source", rows, 180)
 
     def same_segments(self, source, *topics):
-        """Kafka's DumpLogSegments says the same of each batch from the log start on, on both sides. How many there are."""
+        """Asserts that DumpLogSegments shows identical batches on both clusters, from the log start offset. Returns
+        the number of batches.
+        """
         admin = AdminClient({"bootstrap.servers": self.address, **QUIET})
         places = []
         for topic in topics:
-            rows = self.equals(topic)
+            rows = self.wait_in_sync(topic)
             own = admin.describe_topics(TopicCollection([topic]))[topic].result(60).topic_id
             own = uuid.UUID(int=own.get_most_significant_bits() % 2**64 << 64 | own.get_least_significant_bits() % 2**64)
             places += [(row["from"], source.segments(topic, row["partition"]), self.work / f"data/{own}/{row['partition']}") for row in rows]
         theirs = dump([(start, files) for start, files, _ in places])
 
         def is_same():
-            # A stop writes the tails to the segments for as long as it may; the next one goes on.
+            # Shutdown flushes to segments only within a time limit; the next shutdown continues the flush.
             self.down(signal.SIGTERM)
             ours = dump([(start, sorted(folder.glob("*.log"))) for start, _, folder in places])
             self.up()
@@ -154,7 +156,9 @@ class Shadow(Cli):
 
 
 def dump(partitions):
-    """Of (log start, files) each batch's line without its place in its file."""
+    """Returns DumpLogSegments' line for each batch, without its file position, given (log start offset, files)
+    pairs.
+    """
     starts = {str(file): start for start, files in partitions for file in files}
     words = java("org.apache.kafka.tools.DumpLogSegments", "--files", ",".join(starts))
     lines = []

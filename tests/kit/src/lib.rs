@@ -1,11 +1,11 @@
-//! What tests of the built broker share: a process to be started and killed, requests by hand, what a broker has
-//! weighed. `docs/testing.md` says which harness answers which question.
+//! Shared helpers for tests of the broker binary: process control, raw requests and memory monitoring.
+//! `docs/testing.md` explains which harness to use for what.
 #![allow(
     missing_docs,
     clippy::missing_panics_doc,
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "tests have no simulator, and panic when they fail"
+    reason = "these tests run outside the simulator and panic on failure"
 )]
 
 mod process;

@@ -1,5 +1,4 @@
-//! A broker process of its own for a test or a measurement: the built binary on a free port, killed when the
-//! test is done with it.
+//! Runs the broker binary on a free port for a test or benchmark, and kills it on drop.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -12,7 +11,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-/// The binary under test: `BROKER_BIN`, or the one that was built with the program that asks.
+/// Returns the binary under test: `BROKER_BIN`, or the one built alongside the calling program.
 pub fn binary() -> PathBuf {
     if let Some(given) = std::env::var_os("BROKER_BIN") {
         return PathBuf::from(given);
@@ -20,9 +19,10 @@ pub fn binary() -> PathBuf {
     beside("tailwater")
 }
 
-/// What was built beside the running program; tests and benches lie one folder deeper.
+/// Returns the path of `name` in the running program's build directory. Tests and benches are one level deeper, in
+/// `deps`.
 fn beside(name: &str) -> PathBuf {
-    let mut dir = std::env::current_exe().expect("a program has a place");
+    let mut dir = std::env::current_exe().expect("the current executable has a path");
     dir.pop();
     if dir.ends_with("deps") {
         dir.pop();
@@ -30,17 +30,18 @@ fn beside(name: &str) -> PathBuf {
     dir.join(name)
 }
 
-/// No test takes this long unless the broker has stopped answering.
+/// Timeout for waits in tests. Reaching it means that the broker has stopped responding.
 pub const DEADLINE: Duration = Duration::from_secs(60);
 
-/// A directory that goes with the test, on the disk that the build is on.
+/// Creates a temporary directory on the same disk as the build.
 pub fn scratch() -> TempDir {
     let parent = beside("scratch");
-    fs::create_dir_all(&parent).expect("room beside the build");
+    fs::create_dir_all(&parent).expect("the scratch parent directory is created");
     tempfile::tempdir_in(parent).expect("a scratch directory")
 }
 
-/// Looks until `probe` finds something. The pause only keeps the processor for the broker.
+/// Polls `probe` until it returns a value, and panics after [`DEADLINE`]. The pause between polls only leaves CPU time
+/// to the broker.
 pub fn eventually<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
     let started = Instant::now();
     loop {
@@ -49,15 +50,15 @@ pub fn eventually<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
         }
         assert!(
             started.elapsed() < DEADLINE,
-            "not within {DEADLINE:?}: {what}"
+            "timed out after {DEADLINE:?} waiting for: {what}"
         );
         std::thread::park_timeout(Duration::from_millis(5));
     }
 }
 
-/// The number behind a counter's name in the last block that a broker logged.
+/// Returns the value of a counter in the last counter dump in a broker's log.
 pub fn counted(log: &str, name: &str) -> Option<u64> {
-    let (_, block) = log.rsplit_once("counted since the start:\n")?;
+    let (_, block) = log.rsplit_once("counters since startup:\n")?;
     let mut lines = block.lines().map(|line| line.split_once(' '));
     let number = lines.find_map(|line| line.filter(|(said, _)| *said == name))?;
     number.1.parse().ok()
@@ -67,11 +68,11 @@ pub fn counted(log: &str, name: &str) -> Option<u64> {
 pub struct Broker {
     child: Child,
     pub addr: SocketAddr,
-    /// What it printed when it started.
+    /// The startup banner.
     pub block: String,
 }
 
-/// What the broker has said of its own doing: where others take the processor, it says so, too.
+/// Returns the log lines without reactor stall warnings, which other processes can cause by taking the CPU.
 pub fn said_by_itself(said: &str) -> Vec<&str> {
     let lines = said.lines();
     lines
@@ -79,20 +80,20 @@ pub fn said_by_itself(said: &str) -> Vec<&str> {
         .collect()
 }
 
-/// How to start one.
+/// Options for starting a broker.
 #[derive(Clone)]
 pub struct Options {
     pub data_dir: PathBuf,
     pub flags: Vec<String>,
     pub environment: Vec<(String, String)>,
-    /// Standard error goes to this file instead of the test's own.
+    /// File that receives standard error instead of the test's own.
     pub log: Option<PathBuf>,
-    /// A command that runs it, such as `prlimit --nofile=600`.
+    /// A wrapper command for the broker, such as `prlimit --nofile=600`.
     pub runner: &'static [&'static str],
 }
 
 impl Options {
-    /// What a user gets who sets nothing.
+    /// Returns options for a broker with the default configuration.
     pub fn plain(data_dir: &Path) -> Self {
         let filter = std::env::var("TAILWATER_LOG").unwrap_or("warn".to_owned());
         Self {
@@ -104,7 +105,7 @@ impl Options {
         }
     }
 
-    /// A small one of two shards.
+    /// Returns options for a small broker with two shards.
     pub fn new(data_dir: &Path) -> Self {
         let flags = [
             "--shards",
@@ -114,7 +115,7 @@ impl Options {
             "--disk-reserve",
             "64MiB",
         ];
-        // The engine that a whole run of these tests is of.
+        // `TEST_ENGINE` selects the I/O engine for a whole test run.
         let engine = std::env::var("TEST_ENGINE").map(|name| ["--engine".to_owned(), name]);
         let engine = engine.into_iter().flatten();
         Self {
@@ -123,7 +124,7 @@ impl Options {
         }
     }
 
-    /// Sets a flag; `--set` any number of times, every other once.
+    /// Sets a flag, replacing its earlier value. `--set` accumulates instead.
     pub fn flag(mut self, name: &str, value: &str) -> Self {
         if let Some(at) = self
             .flags
@@ -136,12 +137,12 @@ impl Options {
         self
     }
 
-    /// Sets one of Kafka's broker keys.
+    /// Sets a Kafka broker configuration key.
     pub fn set(self, key: &str, value: &str) -> Self {
         self.flag("--set", &format!("{key}={value}"))
     }
 
-    /// Logs to a file, filtered as `TAILWATER_LOG` says.
+    /// Logs to `file`, with `filter` as the value of `TAILWATER_LOG`.
     pub fn log(mut self, file: &Path, filter: &str) -> Self {
         self.log = Some(file.to_owned());
         self.environment
@@ -153,11 +154,11 @@ impl Options {
         self.wrapped(self.runner, listen)
     }
 
-    /// The command with another before it, such as `prlimit --memlock=0`.
+    /// Builds the broker command with the wrapper `before`, such as `prlimit --memlock=0`.
     pub fn wrapped(&self, before: &[&str], listen: &str) -> Command {
         let words = before.iter().map(OsString::from);
         let mut words = words.chain([binary().into_os_string()]);
-        let mut command = Command::new(words.next().expect("the binary at least"));
+        let mut command = Command::new(words.next().expect("the command includes the binary"));
         command.args(words);
         command
             .args(["serve", "--listen", listen, "--data-dir"])
@@ -168,7 +169,7 @@ impl Options {
         command
     }
 
-    /// Starts it on a free port and waits for its start block: it serves.
+    /// Starts the broker on a free port and waits for the startup banner, after which it serves requests.
     pub fn start(&self) -> Broker {
         self.start_on("127.0.0.1:0")
     }
@@ -194,17 +195,17 @@ impl Options {
             .skip_while(|word| *word != "on")
             .nth(1)
             .and_then(|addr| addr.parse().ok())
-            .unwrap_or_else(|| panic!("no start block: {block:?} ({:?})", child.wait()));
+            .unwrap_or_else(|| panic!("no address in the startup banner: {block:?} ({:?})", child.wait()));
         Broker { child, addr, block }
     }
 
-    /// Starts one that is expected to refuse: its exit status and what it said.
+    /// Starts a broker that is expected to fail at startup. Returns its exit status and standard error.
     pub fn refused(&self) -> (ExitStatus, String) {
         finish(self.command("127.0.0.1:0"))
     }
 }
 
-/// Runs a command that is expected to end by itself: its status and standard error.
+/// Runs a command that is expected to exit by itself. Returns its exit status and standard error.
 pub fn finish(mut command: Command) -> (ExitStatus, String) {
     let mut child = command
         .stdout(Stdio::null())
@@ -222,7 +223,7 @@ pub fn finish(mut command: Command) -> (ExitStatus, String) {
             break Some(status);
         }
         if started.elapsed() > DEADLINE / 2 {
-            child.kill().and_then(|()| child.wait()).expect("it ends");
+            child.kill().and_then(|()| child.wait()).expect("the process exits");
             break None;
         }
         std::thread::park_timeout(Duration::from_millis(2));
@@ -230,9 +231,9 @@ pub fn finish(mut command: Command) -> (ExitStatus, String) {
     let said = said
         .join()
         .expect("no panic")
-        .expect("it says something readable");
+        .expect("stderr is UTF-8");
     (
-        status.unwrap_or_else(|| panic!("it did not end by itself: {said}")),
+        status.unwrap_or_else(|| panic!("the process did not exit in time: {said}")),
         said,
     )
 }
@@ -247,55 +248,55 @@ impl Broker {
     }
 
     pub fn connect(&self) -> TcpStream {
-        let stream = TcpStream::connect_timeout(&self.addr, DEADLINE).expect("it listens");
+        let stream = TcpStream::connect_timeout(&self.addr, DEADLINE).expect("the broker accepts the connection");
         stream.set_read_timeout(Some(DEADLINE)).expect("a timeout");
         stream.set_nodelay(true).expect("no delay");
         stream
     }
 
-    /// SIGKILL: nothing is said or saved.
+    /// Kills the broker with SIGKILL, so that it cannot log or flush anything.
     pub fn kill(mut self) {
-        self.child.kill().expect("it runs");
-        self.child.wait().expect("it ends");
+        self.child.kill().expect("the broker is running");
+        self.child.wait().expect("the process exits");
     }
 
-    /// SIGTERM: its exit status and how long it took.
+    /// Stops the broker with SIGTERM. Returns its exit status and the shutdown time.
     pub fn stop(self) -> (ExitStatus, Duration) {
         self.stop_by(Signal::TERM)
     }
 
-    /// A signal that is to end it: its exit status and how long it took.
+    /// Stops the broker with `signal`. Returns its exit status and the shutdown time.
     pub fn stop_by(mut self, signal: Signal) -> (ExitStatus, Duration) {
         let asked = Instant::now();
-        kill_process(self.pid(), signal).expect("it runs");
-        (self.child.wait().expect("it ends"), asked.elapsed())
+        kill_process(self.pid(), signal).expect("the broker is running");
+        (self.child.wait().expect("the process exits"), asked.elapsed())
     }
 
-    /// Stops it and insists on an orderly end.
+    /// Stops the broker and asserts that it exits successfully.
     pub fn stop_cleanly(self) {
         let (status, _) = self.stop();
-        assert!(status.success(), "stopped with {status}");
+        assert!(status.success(), "the broker exited with {status}");
     }
 
     pub fn is_running(&mut self) -> bool {
         matches!(self.child.try_wait(), Ok(None))
     }
 
-    /// Resident memory now, in bytes.
+    /// Returns the broker's resident memory in bytes.
     pub fn resident_bytes(&self) -> u64 {
         resident_bytes_of(self.pid())
     }
 
-    /// Open descriptors now.
+    /// Returns the number of open file descriptors.
     pub fn descriptors(&self) -> usize {
         let pid = self.child.id();
         fs::read_dir(format!("/proc/{pid}/fd"))
-            .expect("it runs")
+            .expect("the broker is running")
             .count()
     }
 }
 
-/// Resident memory of a process now, in bytes; 0 when it has ended.
+/// Returns the resident memory of a process in bytes, or 0 if it has exited.
 pub fn resident_bytes_of(pid: Pid) -> u64 {
     let path = format!("/proc/{}/status", pid.as_raw_nonzero());
     let status = fs::read_to_string(path).unwrap_or_default();
@@ -311,18 +312,18 @@ impl Drop for Broker {
     }
 }
 
-/// `tailwater verify` with its status and all it printed.
+/// Runs `tailwater verify` and returns its exit status and output.
 pub fn verified(data_dir: &Path) -> (ExitStatus, String) {
     let done = Command::new(binary())
         .arg("verify")
         .arg(data_dir)
         .output()
-        .expect("it runs");
+        .expect("the broker is running");
     let said = [done.stdout, done.stderr].concat();
     (done.status, String::from_utf8_lossy(&said).into_owned())
 }
 
-/// `tailwater verify` finds nothing wrong.
+/// Asserts that `tailwater verify` succeeds.
 pub fn verify(data_dir: &Path) {
     let (status, said) = verified(data_dir);
     assert!(status.success(), "{said}");

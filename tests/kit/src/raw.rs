@@ -1,4 +1,4 @@
-//! Requests as bytes, for what no client would send.
+//! Raw request builders, for requests that no real client would send.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -13,13 +13,13 @@ pub const API_VERSIONS: i16 = 18;
 
 pub const UNSUPPORTED_VERSION: i16 = 35;
 
-/// `bytes` with their length before them.
+/// Returns `bytes` with a length prefix.
 pub fn frame(bytes: &[u8]) -> Vec<u8> {
     let length = i32::try_from(bytes.len()).expect("a frame");
     [&length.to_be_bytes(), bytes].concat()
 }
 
-/// A request header with a client id; `flexible` ones end with no tagged fields.
+/// Encodes a request header with a client id. A `flexible` header ends with an empty list of tagged fields.
 pub fn header(api: i16, version: i16, correlation: i32, flexible: bool) -> Vec<u8> {
     let header = Frame::bare()
         .i16(api)
@@ -32,12 +32,12 @@ pub fn header(api: i16, version: i16, correlation: i32, flexible: bool) -> Vec<u
     }
 }
 
-/// A whole request of a version that is not flexible.
+/// Encodes a complete request frame for a non-flexible version.
 pub fn request(api: i16, version: i16, correlation: i32, body: &[u8]) -> Vec<u8> {
     frame(&[&header(api, version, correlation, false), body].concat())
 }
 
-/// The next frame's bytes, without their length.
+/// Reads the next frame and returns it without its length prefix.
 pub fn read_frame(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
     let mut length = [0; 4];
     stream.read_exact(&mut length)?;
@@ -46,32 +46,32 @@ pub fn read_frame(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Sends, then reads the answer.
+/// Sends a request and reads its response.
 pub fn call(stream: &mut TcpStream, request: &[u8]) -> io::Result<Vec<u8>> {
     stream.write_all(request)?;
     read_frame(stream)
 }
 
-/// Reads until the broker closes the connection: what it sent before. Panics if it does not.
+/// Reads until the broker closes the connection and returns the bytes received. Panics if the connection stays open.
 pub fn read_to_close(stream: &mut TcpStream) -> Vec<u8> {
     let mut sent = Vec::new();
     match stream.read_to_end(&mut sent) {
         Ok(_) => sent,
-        // It closed with bytes of ours unread.
+        // The broker closed the connection with unread request bytes.
         Err(error) if error.kind() == io::ErrorKind::ConnectionReset => sent,
-        Err(error) => panic!("neither closed nor answered: {error}"),
+        Err(error) => panic!("the broker did not close the connection: {error}"),
     }
 }
 
-/// Sends bytes and nothing more, then reads to the end of the connection.
+/// Sends `bytes`, shuts down the write side and reads until the connection closes.
 pub fn send_and_finish(mut stream: TcpStream, bytes: &[u8]) -> Vec<u8> {
-    // It may close before it has all of them.
+    // The broker may close the connection before it has received everything.
     let _ = stream.write_all(bytes);
     let _ = stream.shutdown(Shutdown::Write);
     read_to_close(&mut stream)
 }
 
-/// An answer's correlation id.
+/// Returns the correlation id of a response.
 pub fn correlation(answer: &[u8]) -> i32 {
     i32::from_be_bytes(*answer.first_chunk().expect("a correlation id"))
 }
@@ -80,7 +80,7 @@ pub fn i16_at(bytes: &[u8], at: usize) -> i16 {
     i16::from_be_bytes([bytes[at], bytes[at + 1]])
 }
 
-/// Error code, and (api, least, greatest version) of an ApiVersions answer of version 0.
+/// Parses an ApiVersions v0 response into its error code and a list of (API key, min version, max version).
 pub fn api_versions(answer: &[u8]) -> (i16, Vec<(i16, i16, i16)>) {
     let error = i16_at(answer, 4);
     let of = |at| {
@@ -93,20 +93,20 @@ pub fn api_versions(answer: &[u8]) -> (i16, Vec<(i16, i16, i16)>) {
     (error, (10..answer.len()).step_by(6).map(of).collect())
 }
 
-/// A Produce request of version 7 with one partition.
+/// Encodes a Produce v7 request for one partition.
 pub fn produce(topic: &str, partition: i32, acks: i16, records: &[u8]) -> Vec<u8> {
     let body = Frame::bare().i16(-1).i16(acks).i32(30_000).count(1);
     let body = body.text(topic).count(1).i32(partition).bytes(records);
     request(PRODUCE, 7, 1, &body.end())
 }
 
-/// The error code of the answer to [`produce`].
+/// Returns the error code in the response to [`produce`].
 pub fn produce_error(answer: &[u8], topic: &str) -> i16 {
-    // Correlation id, topics, name, partitions, index.
+    // Skip the correlation id, topic count, topic name, partition count and partition index.
     i16_at(answer, 4 + 4 + 2 + topic.len() + 4 + 4)
 }
 
-/// A Fetch request of version 4 with one partition.
+/// Encodes a Fetch v4 request for one partition.
 pub fn fetch(topic: &str, partition: i32, offset: i64, wait_ms: i32) -> Vec<u8> {
     let body = Frame::bare()
         .i32(-1)
@@ -118,13 +118,13 @@ pub fn fetch(topic: &str, partition: i32, offset: i64, wait_ms: i32) -> Vec<u8> 
     request(FETCH, 4, 1, &body.i64(offset).i32(i32::MAX).end())
 }
 
-/// The error code of the answer to [`fetch`].
+/// Returns the error code in the response to [`fetch`].
 pub fn fetch_error(answer: &[u8], topic: &str) -> i16 {
-    // Correlation id, throttle time, topics, name, partitions, index.
+    // Skip the correlation id, throttle time, topic count, topic name, partition count and partition index.
     i16_at(answer, 4 + 4 + 4 + 2 + topic.len() + 4 + 4)
 }
 
-/// A batch of one record.
+/// Builds a batch with one record.
 pub fn batch(value: &[u8]) -> Vec<u8> {
     let record = NewRecord {
         timestamp: 1_700_000_000_000,
@@ -137,7 +137,7 @@ pub fn batch(value: &[u8]) -> Vec<u8> {
         .to_vec()
 }
 
-/// A batch that says it has one record, with `payload` for records and everything else right.
+/// Builds a batch with a valid header that declares one record, and with the compressed `payload` as its record data.
 pub fn batch_of_payload(compression: Compression, payload: &[u8]) -> Vec<u8> {
     let mut header = BatchHeader::parse(&batch(b"")).expect("a batch");
     let mut packed = Vec::new();
@@ -151,7 +151,7 @@ pub fn batch_of_payload(compression: Compression, payload: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Numbers that look random and are the same every time (xorshift64).
+/// A deterministic pseudo-random generator (xorshift64).
 pub struct Numbers(pub u64);
 
 impl Numbers {

@@ -1,4 +1,4 @@
-//! How heavy a broker has been.
+//! Tracks a broker's peak resident memory.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::{Broker, resident_bytes_of};
 
-/// The heaviest that the broker has been.
+/// A background thread that samples a broker's resident memory and keeps the peak.
 pub struct Watched {
     stop: Arc<AtomicBool>,
     peak: Arc<AtomicU64>,

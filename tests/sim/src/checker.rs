@@ -1,4 +1,4 @@
-//! Reads everything while no client is at work: after each start, and at the end.
+//! Reads back all data while the clients are idle: after each broker startup and at the end of a history.
 
 use std::rc::Rc;
 
@@ -14,7 +14,7 @@ use crate::history::KEYED;
 use crate::transactions;
 use crate::world::Shared;
 
-/// Times to look for in each partition.
+/// The number of timestamp lookups to sample per partition.
 const TIMES_MAX: usize = 4;
 
 /// Reads every partition of every topic.
@@ -24,7 +24,7 @@ pub(crate) async fn read_everything(broker: &Broker, world: &Rc<Shared>) {
         groups::read_all(broker, world).await;
     }
     if image.topic(&name(transactions::TOPIC)).is_some() {
-        // Every other time open transactions are left for their producers to go on with.
+        // Half of the time, do not wait for open transactions, so that their producers can continue them.
         let waits = world.flags.borrow_mut().one_in(2);
         transactions::read_all(broker, world, waits).await;
     }
@@ -43,7 +43,8 @@ pub(crate) async fn read_everything(broker: &Broker, world: &Rc<Shared>) {
                 continue;
             }
             if let Some(read) = read_undisturbed(broker, world, topic, tp).await {
-                // Waiting for a slow disk takes longer than any step: what is old has become so since.
+                // Refresh the model's clock: on a slow disk the read can take longer than any step, and records may
+                // have expired meanwhile.
                 let wall_ms = wall_clock_ms();
                 world.tell(Event::Clock { wall_ms });
                 world.tell(Event::FullRead(Box::new(read)));
@@ -52,12 +53,12 @@ pub(crate) async fn read_everything(broker: &Broker, world: &Rc<Shared>) {
     }
 }
 
-/// The topics of the coordinators: they are read by asking them.
+/// The coordinators' internal topics, which are checked through coordinator requests instead of fetches.
 pub(crate) const INTERNAL_TOPICS: [&str; 2] = [OFFSETS_TOPIC, "__transaction_state"];
 const OFFSETS_TOPIC: &str = "__consumer_offsets";
 
-/// Reads a partition again until retention moves its log start no more meanwhile: what is read,
-/// asked and told then belongs to one state. Nobody appends, so there is an end to it.
+/// Reads a partition repeatedly until retention does not move its log start offset during the read, so that all results
+/// describe one state. Terminates because no client is appending.
 async fn read_undisturbed(
     broker: &Broker,
     world: &Shared,
@@ -67,7 +68,7 @@ async fn read_undisturbed(
     loop {
         let read = read(broker, world, topic, tp).await?;
         let log_start = offset(broker, tp, -2).await.map(|(start, _, _)| start);
-        // Whoever cannot say where it begins cannot be read at all.
+        // If the log start offset is unavailable, the partition is unreadable and a retry would not help.
         if log_start.map_or(true, |log_start| log_start == read.log_start) {
             return Some(read);
         }
@@ -122,7 +123,7 @@ async fn read(broker: &Broker, world: &Shared, topic: &Topic, tp: Tp) -> Option<
     Some(read)
 }
 
-/// Asks for some times, for the ends of all epochs, and reads from the middle.
+/// Samples timestamp lookups and fetches from the middle of batches, and queries the end offset of every leader epoch.
 async fn probe(broker: &Broker, world: &Shared, read: &mut FullRead) {
     let tp = read.tp;
     let step = (read.batches.len() / TIMES_MAX).max(1);

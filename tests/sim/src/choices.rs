@@ -1,11 +1,11 @@
-//! The chance of a history: one generator, from its seed.
+//! The seeded random number generator that histories are generated from.
 
 /// A deterministic generator (SplitMix64).
 #[derive(Clone, Debug)]
 pub(crate) struct Choices(u64);
 
 impl Choices {
-    /// The generator of a seed. Its stream has nothing to do with that of the machine.
+    /// Creates a generator from `seed`. Its sequence is independent of the simulator's own generator.
     pub(crate) fn new(seed: u64) -> Self {
         let mut choices = Self(seed ^ 0x5851_f42d_4c95_7f2d);
         choices.next();
@@ -20,9 +20,9 @@ impl Choices {
         z ^ (z >> 31)
     }
 
-    /// A number below `bound`, which is not zero.
+    /// Returns a number below `bound`, which must not be zero.
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
-        assert!(bound > 0, "there is a number to choose");
+        assert!(bound > 0, "bound must be positive");
         let wide = u128::from(self.next()) * u128::from(bound);
         u64::try_from(wide >> 64).expect("below the bound")
     }
@@ -31,13 +31,13 @@ impl Choices {
         low + self.below(high - low + 1)
     }
 
-    /// True once in `n` times.
+    /// Returns true with probability 1/`n`.
     pub(crate) fn one_in(&mut self, n: u64) -> bool {
         self.below(n) == 0
     }
 
     pub(crate) fn pick<T: Copy>(&mut self, from: &[T]) -> T {
-        let len = u64::try_from(from.len()).expect("small");
+        let len = u64::try_from(from.len()).expect("value fits");
         from[usize::try_from(self.below(len)).expect("an index")]
     }
 

@@ -1,56 +1,56 @@
-//! Disk operations that a history slows down or lets fail.
+//! Disk faults that a history can inject: delays and errors.
 
 use tailwater_shards::sim::IoKind;
 
-/// Which disk operations.
+/// The type of disk operation that a fault affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {
-    /// Reads.
+    /// A read.
     Read,
-    /// Writes.
+    /// A write.
     Write,
-    /// Syncs of files.
+    /// An fsync of a file.
     Sync,
-    /// Syncs of directories.
+    /// An fsync of a directory.
     SyncDir,
-    /// Files that are opened or made.
+    /// Opening or creating a file.
     Open,
-    /// Files that are cut.
+    /// Truncating a file.
     Truncate,
-    /// Files that are given their room.
+    /// Preallocating space for a file.
     Preallocate,
-    /// Files that are renamed.
+    /// Renaming a file.
     Rename,
-    /// Files that are removed.
+    /// Removing a file.
     RemoveFile,
 }
 
-/// Disk operations that take longer.
+/// An injected delay of disk operations.
 #[derive(Clone, Copy, Debug)]
 pub struct Slowed {
-    /// Which.
+    /// The type of operation to delay.
     pub operation: Operation,
-    /// How many of them.
+    /// The number of operations to delay.
     pub times: u8,
-    /// By how much.
+    /// The delay per operation, in milliseconds.
     pub ms: u32,
 }
 
-/// Disk operations that fail.
+/// An injected failure of disk operations.
 #[derive(Clone, Copy, Debug)]
 pub struct Failing {
-    /// Which.
+    /// The type of operation to fail.
     pub operation: Operation,
-    /// How many pass before.
+    /// The number of operations that succeed before the first failure.
     pub skip: u8,
-    /// How many fail then, one after the other.
+    /// The number of consecutive operations that fail.
     pub times: u8,
-    /// Because the device says that it is full, and not that it is broken.
+    /// Whether the error is `ENOSPC` instead of `EIO`.
     pub full: bool,
 }
 
 impl Operation {
-    /// What the simulator calls them.
+    /// Returns the simulator's corresponding I/O kind.
     pub(crate) fn kind(self) -> IoKind {
         match self {
             Self::Read => IoKind::Read,

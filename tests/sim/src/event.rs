@@ -1,4 +1,4 @@
-//! What the clients, the checker and the machine tell the model.
+//! Events that the clients, the checker and the runner report to the model.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,25 +10,25 @@ use crate::groups::Protocol;
 use crate::history::End;
 use crate::rot::Rotten;
 
-/// A partition of one incarnation of a topic.
+/// A topic ID and a partition index.
 pub(crate) type Tp = (Uuid, i32);
 
-/// A batch's place in `Facts::batches`.
+/// An index into `Facts::batches`.
 pub(crate) type BatchId = usize;
 
-/// A batch as it was read, identified by its bytes.
+/// A fetched batch, matched by content to the batch that was produced.
 #[derive(Clone, Debug)]
 pub(crate) struct Found {
     pub(crate) batch: BatchId,
     pub(crate) base: i64,
     pub(crate) end: i64,
     pub(crate) epoch: i32,
-    /// The time that the broker gave it, if its topic says `LogAppendTime`.
+    /// The broker's timestamp, if the topic uses `LogAppendTime`.
     pub(crate) append_time: Option<i64>,
     pub(crate) bytes: bytes::Bytes,
 }
 
-/// One partition's part of a fetch's answer.
+/// The result for one partition in a fetch response.
 #[derive(Clone, Debug)]
 pub(crate) struct Fetched {
     pub(crate) fetch: u64,
@@ -44,7 +44,7 @@ pub(crate) struct Fetched {
     pub(crate) batches: Vec<Found>,
 }
 
-/// All of a partition, read while no client was at work.
+/// The complete contents of a partition, read while the clients were idle.
 #[derive(Clone, Debug)]
 pub(crate) struct FullRead {
     pub(crate) tp: Tp,
@@ -54,15 +54,15 @@ pub(crate) struct FullRead {
     pub(crate) last_stable: i64,
     pub(crate) leader_epoch: i32,
     pub(crate) batches: Vec<Found>,
-    /// Timestamps asked for, and (offset, timestamp, epoch) found.
+    /// Timestamp lookups: the target timestamp and the resulting (offset, timestamp, epoch).
     pub(crate) times: Vec<(i64, (i64, i64, i32))>,
-    /// Leader epochs asked for, and (epoch, end) told.
+    /// Leader epoch lookups: the requested epoch and the resulting (epoch, end offset).
     pub(crate) epochs: Vec<(i32, (i32, i64))>,
-    /// Offsets fetched from, and the base offset of the first batch.
+    /// Sample fetches: the fetch offset and the base offset of the first returned batch.
     pub(crate) probes: Vec<(i64, Option<i64>)>,
 }
 
-/// A record of the compacted topic; its number is its own.
+/// A record of the compacted topic, with a unique ID.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct KeyedRecord {
     pub(crate) id: u64,
@@ -70,53 +70,53 @@ pub(crate) struct KeyedRecord {
     pub(crate) value: Option<Vec<u8>>,
 }
 
-/// One that was read.
+/// A record fetched from the compacted topic, with its offset.
 #[derive(Clone, Debug)]
 pub(crate) struct KeyedFound {
     pub(crate) offset: i64,
     pub(crate) record: KeyedRecord,
 }
 
-/// A partition of the compacted topic, read from an offset on.
+/// The result of reading a partition of the compacted topic from a given offset.
 #[derive(Clone, Debug)]
 pub(crate) struct KeyedRead {
     pub(crate) tp: Tp,
     pub(crate) from: i64,
-    /// While no client was at work, from the log's start.
+    /// Whether the read covered the whole log while the clients were idle.
     pub(crate) is_full: bool,
     pub(crate) error: Option<i16>,
     pub(crate) high_watermark: i64,
-    /// What is below has been read.
+    /// The exclusive end offset of the read.
     pub(crate) upto: i64,
-    /// The wall clock when it was read.
+    /// The wall-clock time of the read, in Unix ms.
     pub(crate) wall_ms: i64,
     pub(crate) found: Vec<KeyedFound>,
 }
 
-/// A group's committed offsets by partition, as they were told, and as they had to be at least.
+/// A group's committed offsets per partition: the values returned and the minimum values expected.
 #[derive(Clone, Debug)]
 pub(crate) struct OffsetsRead {
     pub(crate) protocol: Protocol,
     pub(crate) floor: BTreeMap<i32, i64>,
     pub(crate) found: BTreeMap<i32, i64>,
-    /// Among those found is one that nobody has sent.
+    /// Whether a returned offset was never sent in any commit request.
     pub(crate) never_sent: bool,
 }
 
-/// What a reader of committed records had of all partitions that transactions write to.
+/// The result of a `read_committed` scan of all partitions of the transactional topic.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TransactionsRead {
-    /// No client was at work, and it waited until no transaction was open.
+    /// Whether the clients were idle and the reader waited for open transactions to finish.
     pub(crate) waited: bool,
-    /// None is open.
+    /// Whether no transaction was open.
     pub(crate) is_settled: bool,
-    /// Transaction and record, by partition and in their order.
+    /// Per partition, the (transaction, record) numbers in log order.
     pub(crate) partitions: Vec<Vec<(u64, u64)>>,
-    /// By transactional id what its transactions committed as offset; `None` if nobody can say.
+    /// Per transactional ID, the offset committed by its transactions; `None` if it could not be fetched.
     pub(crate) offsets: Vec<Option<i64>>,
 }
 
-/// What a start found.
+/// The state found by recovery at broker startup.
 #[derive(Clone, Debug)]
 pub(crate) struct Started {
     pub(crate) generation: u64,
@@ -126,35 +126,36 @@ pub(crate) struct Started {
     pub(crate) unknown_losses: bool,
 }
 
-/// Something that has happened.
+/// An observation reported to the properties and the model.
 #[derive(Clone, Debug)]
 pub(crate) enum Event {
-    /// A part of a shard's memory holds more than ever before in this life of the process.
+    /// A component of a shard's memory reached a new peak for this process.
     Memory {
         shard: u16,
         part: &'static str,
         bytes: usize,
         bytes_max: usize,
     },
-    /// A fetch was answered: what its records keep alive, and the reply memory held for it.
+    /// A fetch completed. `bytes` is the memory that its records keep alive, and `held` the response memory reserved
+    /// for it.
     Replied {
         client: u8,
         bytes: usize,
         held: u64,
     },
-    /// A client found a topic in its shard's image.
+    /// A client found a topic in its shard's metadata image.
     Met(Arc<Topic>),
-    /// A batch is about to be submitted, perhaps not for the first time.
+    /// A batch is about to be submitted, possibly as a retry.
     Sent {
         batch: BatchId,
     },
-    /// A produce was answered, with an offset or Kafka's error.
+    /// A produce completed with a base offset or a Kafka error code.
     Answered {
         batch: BatchId,
         result: Result<i64, i16>,
     },
-    /// A batch that was acknowledged at `base`, and that the broker has to remember, was sent
-    /// again and answered.
+    /// A duplicate of a batch got a response. The original was acknowledged at `base` and is within the deduplication
+    /// window.
     Repeated {
         batch: BatchId,
         base: i64,
@@ -168,10 +169,10 @@ pub(crate) enum Event {
     Fetched(Box<Fetched>),
     FetchEnded {
         fetch: u64,
-        /// As a whole, so that it says nothing of the partitions.
+        /// Whether the fetch failed with a top-level error and has no partition results.
         refused: bool,
     },
-    /// The broker does not know a fetch session that it has made since its start.
+    /// The broker rejected a fetch session that it created since its last startup.
     SessionLost {
         code: i16,
     },
@@ -209,7 +210,7 @@ pub(crate) enum Event {
         tp: Tp,
         low_watermark: i64,
     },
-    /// ListOffsets by time: what was asked and what was found.
+    /// A ListOffsets lookup by timestamp completed.
     TimeFound {
         tp: Tp,
         asked: i64,
@@ -224,7 +225,7 @@ pub(crate) enum Event {
         tp: Tp,
         records: Vec<KeyedRecord>,
     },
-    /// They were acknowledged.
+    /// Records sent to the compacted topic were acknowledged.
     KeyedAnswered {
         tp: Tp,
         ids: Vec<u64>,
@@ -237,23 +238,22 @@ pub(crate) enum Event {
         reason: String,
     },
     FullRead(Box<FullRead>),
-    /// What was read is not what anybody has sent there.
+    /// Fetched data does not match anything produced to that partition.
     Garbled {
         message: String,
     },
-    /// Nothing disturbs the machine any more, and still some client waits for an answer.
+    /// A client is still waiting for a response although all faults have been cleared.
     Unanswered {
         waits: String,
     },
-    /// The files were checked with the machine off.
+    /// The data directory was verified offline.
     Verified {
         problems: Vec<String>,
     },
     Ended {
         how: Ended,
     },
-    /// A member was given all of these, in an answer that tells of `epoch`; when it asked, the
-    /// epoch was `floor` at least.
+    /// A member received its full assignment at `epoch`. The epoch was at least `floor` when it sent the request.
     GroupAssigned {
         protocol: Protocol,
         client: u8,
@@ -261,77 +261,77 @@ pub(crate) enum Event {
         epoch: i32,
         partitions: Vec<i32>,
     },
-    /// A member has nothing any more.
+    /// A member released all of its partitions.
     GroupReleased {
         protocol: Protocol,
         client: u8,
     },
-    /// A commit was acknowledged; `late` if its generation was over.
+    /// An offset commit was acknowledged. `late` means that it used a stale generation.
     GroupCommitted {
         protocol: Protocol,
         epoch: i32,
         late: bool,
     },
     OffsetsRead(Box<OffsetsRead>),
-    /// A producer was given a transactional id: whoever had it before is fenced.
+    /// A producer initialized a transactional ID, fencing the previous owner.
     TransactionalIdTaken {
         id: u8,
         given: (i64, i16),
     },
-    /// `given` is what the producer has of its id then.
+    /// A transaction began. `given` is the producer ID and epoch at that time.
     TransactionBegan {
         id: u8,
         transaction: u64,
         given: (i64, i16),
     },
-    /// A record was acknowledged.
+    /// A transactional record was acknowledged.
     TransactionWrote {
         transaction: u64,
         partition: i32,
         record: u64,
     },
-    /// An offset was acknowledged.
+    /// A transactional offset commit was acknowledged.
     TransactionOffset {
         transaction: u64,
     },
-    /// A transaction is about to be committed.
+    /// A producer is about to request a transaction commit.
     TransactionAsked {
         transaction: u64,
     },
-    /// Its producer was told that it is.
+    /// A transaction commit was acknowledged.
     TransactionCommitted {
         transaction: u64,
     },
     TransactionsRead(Box<TransactionsRead>),
-    /// A reader of transactions has the answer to a fetch of a whole partition.
+    /// The `read_committed` scanner completed a fetch of a whole partition.
     PartitionScanned {
         took_ns: u64,
     },
-    /// Something rotted while the machine was off.
+    /// A file was corrupted while the broker was down.
     Rotted(Rotten),
-    /// It is as it was.
+    /// The most recent corruption was repaired.
     Healed,
-    /// The wall clock stands there now.
+    /// The current wall-clock time.
     Clock {
         wall_ms: i64,
     },
     Disturbed(Disturbance),
 }
 
-/// What was done to the machine.
+/// A change in the injected faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Disturbance {
     Slow {
         until_ns: u64,
     },
-    /// Operations are to fail from now on.
+    /// Disk errors are scheduled from now on.
     Failing,
-    /// All that were to fail have failed, and the process that met them has ended.
+    /// All scheduled disk errors have occurred, and the affected process has exited.
     FailsNoMore,
     Full(bool),
 }
 
-/// How a process ended.
+/// The reason that a broker process exited.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Ended {
     Stopped,

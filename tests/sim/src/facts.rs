@@ -1,9 +1,9 @@
-//! The model: what was sent, what was promised and what was shown. It knows nothing of the broker
-//! but what the clients were told.
+//! The reference model: the batches that were produced, acknowledged and fetched. It is built only from client-visible
+//! results, without knowledge of broker internals.
 //!
-//! A promise is an offset: everything below it in the partition is there after a kill
-//! (`kill_end`), or even after a power cut (`power_end`). Logs have no gaps, so a promise for one
-//! record is one for all before it.
+//! Durability guarantees are tracked as offsets per partition: everything below `kill_end` must survive a process kill,
+//! and everything below `power_end` must also survive a power loss. Logs have no gaps, so a guarantee for one record
+//! covers all earlier ones.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,27 +22,27 @@ pub(crate) struct Batch {
     pub(crate) client: u8,
     pub(crate) tp: Tp,
     pub(crate) acks: i16,
-    /// The client's counter of batches: a connection's batches keep their order.
+    /// The client's send counter, used to check that a connection's batches stay in order.
     pub(crate) order: u64,
-    /// Sent with a sequence left out: it must never be taken.
+    /// Whether the batch skips a sequence number and must therefore be rejected.
     pub(crate) forbidden: bool,
     pub(crate) timestamps: Vec<i64>,
     pub(crate) value_bytes: usize,
-    /// The topic may have been write-cached when it was sent last.
+    /// Whether the topic may have had write caching enabled when the batch was last sent.
     pub(crate) sent_cached: bool,
-    /// The bytes of the last attempt.
+    /// The encoded batch from the last attempt.
     pub(crate) body: Bytes,
     pub(crate) acked: Option<i64>,
 }
 
-/// A batch at its place.
+/// The batch known to be at a base offset, and its end offset.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Place {
     pub(crate) batch: BatchId,
     pub(crate) end: i64,
 }
 
-/// What has ended since a partition was read last.
+/// The most severe crash since a partition was last read in full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) enum Since {
     #[default]
@@ -56,21 +56,22 @@ pub(crate) struct Partition {
     pub(crate) places: BTreeMap<i64, Place>,
     pub(crate) kill_end: i64,
     pub(crate) power_end: i64,
-    /// Everything below it can be read in this life of the process.
+    /// The offset below which all records must be readable from the current process.
     pub(crate) visible: i64,
     pub(crate) since: Since,
-    /// The largest log start asked for by DeleteRecords.
+    /// The highest offset requested by DeleteRecords.
     pub(crate) log_start_asked: i64,
-    /// The largest that was told.
+    /// The highest log start offset returned to any client.
     pub(crate) log_start: i64,
-    /// The largest that DeleteRecords was answered with: durable.
+    /// The highest log start offset acknowledged by DeleteRecords, which must be durable.
     pub(crate) answered_start: i64,
-    /// A start has named it as damaged, or a file of it has rotted: it may be unreadable for good.
+    /// Whether the partition may be permanently unreadable, because recovery reported it as corrupt or one of its files
+    /// was corrupted.
     pub(crate) hurt: bool,
 }
 
 impl Partition {
-    /// What must be there when it is read next.
+    /// Returns the offset that the log must reach when it is next read.
     pub(crate) fn promised(&self) -> i64 {
         match self.since {
             Since::PowerCut => self.power_end,
@@ -79,36 +80,36 @@ impl Partition {
     }
 }
 
-/// A topic's life, by its id.
+/// The model's state for one topic ID.
 #[derive(Clone, Debug)]
 pub(crate) struct TopicFacts {
     pub(crate) name: String,
     pub(crate) partitions: i32,
-    /// Its creation was answered, or a start has found it.
+    /// Whether the topic's creation was acknowledged or recovery found the topic.
     pub(crate) is_sure: bool,
     pub(crate) maybe_deleted: bool,
     pub(crate) deleted: bool,
-    /// It may be write-cached now.
+    /// Whether write caching may be enabled now.
     pub(crate) cached: bool,
-    /// It may have been write-cached at some time.
+    /// Whether write caching may ever have been enabled.
     pub(crate) ever_cached: bool,
-    /// It was there when a start could not tell all that was lost.
+    /// Whether the topic existed when recovery reported data loss of unknown extent.
     pub(crate) doubted: bool,
     pub(crate) retention_ms_min: i64,
     pub(crate) retention_bytes_min: i64,
-    /// How long a tombstone stays, in ms.
+    /// The tombstone retention time, in ms.
     pub(crate) delete_retention_ms: i64,
-    /// Configurations whose value is known for sure; one that is being changed is not in it.
+    /// Configuration values known with certainty. Excludes keys with a change in flight.
     pub(crate) configs: BTreeMap<String, String>,
 }
 
-/// A week: Kafka's default.
+/// Kafka's default `retention.ms`: one week.
 const RETENTION_MS: i64 = 7 * 24 * 3600 * 1000;
 
-/// A day: Kafka's default.
+/// Kafka's default `delete.retention.ms`: one day.
 const DELETE_RETENTION_MS: i64 = 24 * 3600 * 1000;
 
-/// Everything known.
+/// The complete state of the reference model.
 pub(crate) struct Facts {
     pub(crate) disk: SureDisk,
     pub(crate) now_ns: u64,
@@ -116,22 +117,22 @@ pub(crate) struct Facts {
     pub(crate) wall_ms_min: i64,
     pub(crate) wall_ms_max: i64,
     pub(crate) batches: Vec<Batch>,
-    /// By the checksum of their bytes as sent.
+    /// Sent batches, keyed by their checksum.
     by_crc: BTreeMap<u32, (BatchId, Bytes)>,
     pub(crate) topics: BTreeMap<Uuid, TopicFacts>,
     pub(crate) partitions: BTreeMap<Tp, Partition>,
     pub(crate) generation: u64,
-    /// Until then operations may be slow; `None`: none ever was.
+    /// The time until which disk operations may be delayed; `None` if none ever were.
     pub(crate) slow_until_ns: Option<u64>,
-    /// An operation is to fail, or has failed in this life of the process.
+    /// Whether a disk error is scheduled or has occurred in the current process.
     pub(crate) failing: bool,
     pub(crate) full: bool,
     pub(crate) running: bool,
-    /// What has rotted and is not as it was, the last thing last.
+    /// Injected corruptions that have not been repaired, oldest first.
     pub(crate) rot: Vec<Rotten>,
-    /// A start was refused for it.
+    /// Whether the last startup failed because of an injected corruption.
     pub(crate) refused_for_rot: bool,
-    /// The last start has said that it does not know all that is lost.
+    /// Whether the last recovery reported data loss of unknown extent.
     pub(crate) unknown_losses: bool,
 }
 
@@ -158,12 +159,12 @@ impl Facts {
         }
     }
 
-    /// Takes note of the bytes that a client is about to send.
+    /// Records the encoded batch that a client is about to send.
     pub(crate) fn register(&mut self, crc: u32, batch: BatchId, body: Bytes) {
         self.by_crc.insert(crc, (batch, body));
     }
 
-    /// Whose bytes these are, as they were sent.
+    /// Returns the ID and original bytes of the batch with this checksum.
     pub(crate) fn by_crc(&self, crc: u32) -> Option<(BatchId, &Bytes)> {
         self.by_crc.get(&crc).map(|(batch, body)| (*batch, body))
     }
@@ -172,72 +173,73 @@ impl Facts {
         self.topics.get(&tp.0)
     }
 
-    /// Whether the topic is there for sure and stays.
+    /// Returns whether the topic is known and no deletion has been requested.
     pub(crate) fn lives(&self, tp: Tp) -> bool {
         self.topic(tp)
             .is_some_and(|topic| !topic.deleted && !topic.maybe_deleted)
     }
 
-    /// Whether what the topic's consumers see may be taken back by a power cut.
+    /// Returns whether the topic may ever have used write caching, so that a power loss can discard records that
+    /// consumers have seen.
     pub(crate) fn ever_cached(&self, tp: Tp) -> bool {
         self.topic(tp).is_none_or(|topic| topic.ever_cached)
     }
 
-    /// Whether batches that were acknowledged may have gone since.
+    /// Returns whether acknowledged batches may legitimately have been lost.
     pub(crate) fn may_lack(&self, tp: Tp) -> bool {
         self.ever_cached(tp) || self.topic(tp).is_none_or(|topic| topic.doubted)
     }
 
-    /// Whether an answer for the batch means that it survives a power cut.
+    /// Returns whether acknowledging the batch guarantees that it survives a power loss.
     pub(crate) fn is_power_safe(&self, batch: &Batch) -> bool {
         let cached = self.topic(batch.tp).is_none_or(|topic| topic.cached);
         batch.acks == -1 && !batch.sent_cached && !cached
     }
 
-    /// The largest log start that anyone was told.
+    /// Returns the highest log start offset returned to any client.
     pub(crate) fn log_start(&self, tp: Tp) -> i64 {
         self.partitions
             .get(&tp)
             .map_or(0, |partition| partition.log_start)
     }
 
-    /// The largest log start that was asked for.
+    /// Returns the highest offset requested by DeleteRecords.
     pub(crate) fn log_start_asked(&self, tp: Tp) -> i64 {
         self.partitions
             .get(&tp)
             .map_or(0, |partition| partition.log_start_asked)
     }
 
-    /// Whether no retention can have removed anything of the partition yet.
+    /// Returns whether retention cannot have deleted anything from the partition yet.
     pub(crate) fn keeps_all(&self, tp: Tp) -> bool {
         self.topic(tp).is_some_and(|topic| {
             topic.retention_bytes_min < 0 && topic.retention_ms_min == RETENTION_MS
         })
     }
 
-    /// Whether the disk was slowed down, or is full: then nothing is said of times.
+    /// Returns whether the disk was recently slow, or is failing or full. Latency is not checked then.
     pub(crate) fn was_slow_lately(&self) -> bool {
         let slow = |until: u64| self.now_ns < until + 10_000_000_000;
         self.slow_until_ns.is_some_and(slow) || self.failing || self.full
     }
 
-    /// Whether the files may be damaged now.
+    /// Returns whether files may currently be corrupt.
     pub(crate) fn may_be_damaged(&self) -> bool {
         self.failing || !self.rot.is_empty()
     }
 
-    /// Whether a sentence names a file that has rotted.
+    /// Returns whether a message mentions a corrupted file.
     pub(crate) fn names_rot(&self, sentence: &str) -> bool {
         self.rot.iter().any(|rotten| rotten.is_named(sentence))
     }
 
-    /// Whether a partition may be unreadable for good.
+    /// Returns whether the partition may be permanently unreadable.
     pub(crate) fn is_hurt(&self, tp: Tp) -> bool {
         let partition = self.partitions.get(&tp);
         partition.is_some_and(|partition| partition.hurt)
     }
 
-    /// From where to where the partition is known to reach.
+    /// Returns the partition's known start and end offsets.
     pub(crate) fn known_span(&self, tp: Tp) -> (i64, i64) {
         let Some(partition) = self.partitions.get(&tp) else {
             return (0, 0);
@@ -246,7 +248,7 @@ impl Facts {
         (partition.log_start, end)
     }
 
-    /// The time of a record of a batch that was read.
+    /// Returns the expected timestamp of a record in a fetched batch.
     pub(crate) fn time_of(&self, found: &Found, record: usize) -> i64 {
         let sent = &self.batches[found.batch].timestamps;
         found
@@ -254,7 +256,7 @@ impl Facts {
             .unwrap_or_else(|| sent.get(record).copied().unwrap_or(-1))
     }
 
-    /// A sentence's name for a batch.
+    /// Describes a batch for failure messages.
     pub(crate) fn name_of(&self, id: BatchId) -> String {
         let batch = &self.batches[id];
         format!(
@@ -408,7 +410,7 @@ impl Facts {
         if batch.acks == 0 {
             return;
         }
-        let end = base + i64::try_from(batch.timestamps.len()).expect("small");
+        let end = base + i64::try_from(batch.timestamps.len()).expect("value fits");
         let partition = self.partitions.entry(batch.tp).or_default();
         if base >= partition.log_start {
             partition.places.insert(base, Place { batch: id, end });
@@ -441,8 +443,8 @@ impl Facts {
         let partition = self.partitions.entry(read.tp).or_default();
         if read.error.is_some() {
             partition.hurt |= self.unknown_losses;
-            // Nobody can see what the end has taken of what was not promised to outlive it: its offsets
-            // may be given to others.
+            // The partition is unreadable, so it is unknown which non-durable batches the crash discarded. Forget them,
+            // because their offsets may be reused.
             let promised = partition.promised();
             partition.places.retain(|_, place| place.end <= promised);
             return;
@@ -464,7 +466,7 @@ impl Facts {
         self.running = true;
         self.generation = started.generation;
         for topic in self.topics.values_mut() {
-            // What is not found below is gone.
+            // Assume that these topics are deleted; the next loop restores those that recovery found.
             topic.deleted |= topic.maybe_deleted || !topic.is_sure;
         }
         for topic in &started.topics {
@@ -483,14 +485,15 @@ impl Facts {
         }
         for (tp, partition) in &mut self.partitions {
             partition.hurt |= started.out_of_service.contains(tp);
-            // What a start finds is durable before it serves.
+            // Recovery makes everything it finds durable before the broker serves requests.
             if partition.since == Since::Kill {
                 partition.power_end = partition.power_end.max(partition.kill_end);
             }
         }
     }
 
-    /// Any partition may have lost its last records, and any topic: what is read now is what there is.
+    /// Resets all guarantees after data loss of unknown extent. Any topic, or the tail of any partition, may be gone,
+    /// so the next read becomes the new baseline.
     fn lose_unknown(&mut self, started: &Started) {
         for (id, topic) in &mut self.topics {
             topic.doubted = true;
@@ -539,14 +542,14 @@ impl Partition {
 }
 
 impl TopicFacts {
-    /// Whether the broker stores other bytes than were sent.
+    /// Returns whether the broker may store different bytes than the producer sent.
     pub(crate) fn is_rewritten(&self) -> bool {
         self.configs.contains_key("compression.type")
             || self.configs.contains_key("message.timestamp.type")
             || !self.is_sure
     }
 
-    /// A configuration that holds, or may hold from now on.
+    /// Records a configuration value that is or may become effective.
     fn configured(&mut self, name: &str, value: &str) {
         match (name, value) {
             ("write.caching", "true") => {

@@ -1,7 +1,8 @@
-//! Groups, in some histories: members of both protocols that join, commit, vanish and come back.
+//! The consumer group workload, included in some histories: classic and KIP-848 members that join, commit offsets,
+//! crash and rejoin.
 //!
-//! Owns what is drawn of them, and what all members together were told. Offsets that are committed
-//! rise from commit to commit, so that one that has gone back is told by its number alone.
+//! This module generates the steps and tracks the results returned to all members. Each commit uses a higher offset
+//! than all earlier ones, so a regression is visible from the offset alone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,27 +19,27 @@ use crate::history::{ADMIN, CONSUMERS, Command, KEYED, PRODUCERS, Step, What};
 use crate::rot::{Rot, Victim};
 use crate::world::Shared;
 
-/// The topic that the groups read. Nobody deletes it.
+/// The topic that the groups consume. It is never deleted.
 pub(crate) const TOPIC: u8 = KEYED + 1;
 const PARTITIONS: u8 = 3;
-/// One history in so many has groups.
+/// One in this many histories has groups.
 const ONE_IN: u64 = 4;
-/// At one end in so many a snapshot rots, if there is one.
+/// One in this many restarts corrupts a group snapshot, if one exists.
 const ROT_ONE_IN: u64 = 5;
-/// How often the checker looks whether the coordinators have been loaded.
+/// The maximum number of attempts while waiting for a coordinator to load.
 const LOOKS_MAX: u32 = 200;
 
 /// The protocol of a group; there is one group of each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Protocol {
-    /// Join, sync, heartbeat: eager.
+    /// The classic protocol with eager rebalancing: JoinGroup, SyncGroup and Heartbeat.
     Classic,
-    /// KIP-848.
+    /// The KIP-848 consumer protocol.
     Consumer,
 }
 
 impl Protocol {
-    /// The group's id.
+    /// Returns the ID of the group that uses this protocol.
     pub(crate) fn group(self) -> Arc<str> {
         Arc::from(match self {
             Protocol::Classic => "classic",
@@ -47,33 +48,33 @@ impl Protocol {
     }
 }
 
-/// What a member does.
+/// An action of a group member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Act {
-    /// Joins, or shows itself and does what it is told.
+    /// Joins the group, or sends a heartbeat and acts on the response.
     Beat,
-    /// Commits an offset of a partition that it has.
+    /// Commits an offset for an owned partition.
     Commit,
-    /// Commits in a generation that is over.
+    /// Commits an offset with a stale generation.
     CommitLate,
-    /// Asks for the group's offsets.
+    /// Fetches the group's committed offsets.
     Read,
-    /// Goes, and says so.
+    /// Leaves the group explicitly.
     Leave,
-    /// Goes.
+    /// Disappears without leaving the group.
     Vanish,
 }
 
-/// A member's step.
+/// One step of a group member.
 #[derive(Clone, Copy, Debug)]
 pub struct GroupStep {
-    /// In which group.
+    /// The protocol, which identifies the group.
     pub protocol: Protocol,
-    /// What it does.
+    /// The action to perform.
     pub act: Act,
 }
 
-/// What members were told, by group; with partitions where it is about one.
+/// The offsets sent by members, and the offsets and epochs acknowledged to them, per group.
 #[derive(Debug, Default)]
 pub(crate) struct Told {
     last: i64,
@@ -83,50 +84,51 @@ pub(crate) struct Told {
 }
 
 impl Told {
-    /// What can be said of groups that may have lost anything: what was ever sent, and nothing else.
+    /// Forgets acknowledged offsets and epochs after data loss of unknown extent. Keeps the set of offsets that were
+    /// sent.
     pub(crate) fn lose_unknown(&mut self) {
         self.committed.clear();
         self.epochs.clear();
     }
 
-    /// A commit is about to be sent: its offset.
+    /// Allocates the offset for a commit that is about to be sent.
     pub(crate) fn begin(&mut self, protocol: Protocol, partition: i32) -> i64 {
         self.last += 1;
         self.begun.insert((protocol, partition, self.last));
         self.last
     }
 
-    /// Whether that offset was ever sent.
+    /// Returns whether a commit with this offset was ever sent.
     pub(crate) fn was_sent(&self, protocol: Protocol, partition: i32, offset: i64) -> bool {
         self.begun.contains(&(protocol, partition, offset))
     }
 
-    /// Somebody was told that the offset is committed: it is from now on.
+    /// Records that the broker reported `offset` as committed.
     pub(crate) fn commit(&mut self, protocol: Protocol, partition: i32, offset: i64) {
         let known = self.committed.entry((protocol, partition)).or_insert(-1);
         *known = (*known).max(offset);
     }
 
-    /// The least that whoever asks now has to be told, by partition.
+    /// Returns, per partition, the lowest offset that an OffsetFetch sent now may return.
     pub(crate) fn floor(&self, protocol: Protocol) -> BTreeMap<i32, i64> {
         let of_group = self.committed.iter().filter(|((of, _), _)| *of == protocol);
         of_group.map(|((_, at), offset)| (*at, *offset)).collect()
     }
 
-    /// The highest epoch that a member was told.
+    /// Returns the highest epoch returned to any member.
     pub(crate) fn epoch(&self, protocol: Protocol) -> i32 {
         self.epochs.get(&protocol).copied().unwrap_or(0)
     }
 
-    /// A member was told of an epoch.
+    /// Records an epoch returned to a member.
     pub(crate) fn reach(&mut self, protocol: Protocol, epoch: i32) {
         let known = self.epochs.entry(protocol).or_default();
         *known = (*known).max(epoch);
     }
 }
 
-/// Puts steps of members between those that are there, in some histories, and has snapshots rot.
-/// Whoever cannot read a log any more says so, and nothing is asked of it.
+/// In some histories, interleaves group member steps with `steps` and schedules snapshot corruption. A coordinator that
+/// cannot read its log returns errors and is not checked.
 pub(crate) fn weave(seed: u64, steps: &mut Vec<Step>) {
     let mut choices = Choices::new(seed ^ 0x6d65_6d62_6572_7321);
     if !choices.one_in(ONE_IN) {
@@ -181,7 +183,7 @@ fn draw(choices: &mut Choices) -> Step {
     }
 }
 
-/// Asks for all offsets of a group.
+/// Fetches all committed offsets of a group and reports them to the model.
 pub(crate) async fn read_offsets(
     broker: &Broker,
     world: &Shared,

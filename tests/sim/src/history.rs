@@ -1,5 +1,5 @@
-//! A history: what the clients do and what befalls the machine, drawn from a seed before anything
-//! runs. Each step stands for itself, so that a history can be shrunk by leaving steps out.
+//! Histories: sequences of client commands and faults, generated from a seed before the run. Steps are self-contained,
+//! so a history can be shrunk by removing steps.
 
 use crate::choices::Choices;
 use crate::disk_faults::{Failing, Operation, Slowed};
@@ -8,233 +8,233 @@ use crate::keyed::{self, ProduceKeyed, ReadKeyed};
 use crate::rot::{self, Rot, Victim};
 use crate::transactions::{self, Transact};
 
-/// How many names there are for topics.
+/// The number of topic names used by the basic workload.
 pub(crate) const TOPICS: u8 = 4;
-/// The compacted topic, which has clients and a property of its own.
+/// The compacted topic, which has its own clients and property.
 pub(crate) const KEYED: u8 = TOPICS;
-/// Clients that produce; the first half of them with idempotence.
+/// The number of producers. The first half are idempotent.
 pub(crate) const PRODUCERS: u8 = 4;
-/// Clients that fetch.
+/// The number of consumers.
 pub(crate) const CONSUMERS: u8 = 3;
-/// The client that creates, deletes and changes topics, and asks for offsets.
+/// The index of the admin client, which creates, deletes and alters topics and lists offsets.
 pub(crate) const ADMIN: u8 = PRODUCERS + CONSUMERS;
-/// All clients.
+/// The total number of clients.
 pub(crate) const CLIENTS: u8 = ADMIN + 1;
 
 /// A history that can be run, shrunk and printed.
 #[derive(Clone, Debug)]
 pub struct History {
-    /// The seed of the machine's own chance: schedule, disk, what a cut takes.
+    /// The seed for the simulator's own randomness: scheduling, disk behaviour and data lost in a power loss.
     pub seed: u64,
-    /// Shards of the first start.
+    /// The number of shards at the first startup.
     pub shards: u16,
-    /// What happens, in order.
+    /// The steps, in order.
     pub steps: Vec<Step>,
 }
 
-/// One step and the time that passes after it.
+/// One action and the simulated time that passes after it.
 #[derive(Clone, Debug)]
 pub struct Step {
-    /// What happens.
+    /// The action to perform.
     pub what: What,
-    /// Microseconds to run before the next one.
+    /// The microseconds to run before the next step.
     pub then_us: u32,
 }
 
-/// What happens.
+/// The action of a step.
 #[derive(Clone, Debug)]
 pub enum What {
-    /// A client does something, once it has done what came before.
+    /// Queues a command for the client with this index.
     Client(u8, Command),
     /// The wall clock jumps.
     ClockJumps {
-        /// By so many seconds.
+        /// The size of the jump, in seconds.
         seconds: i32,
     },
-    /// Disk operations take longer.
+    /// Disk operations are delayed.
     Slow(Slowed),
-    /// A disk operation fails.
+    /// Disk operations fail.
     Fails(Failing),
-    /// The disk fills up, but for so many KiB.
+    /// The disk becomes almost full.
     DiskFills {
-        /// What is left.
+        /// The remaining free space, in KiB.
         left_kib: u32,
     },
-    /// The disk has room again.
+    /// The disk's space limit is removed.
     DiskFreed,
-    /// An idempotent producer's connection breaks, and it makes another, to the next shard, while what
-    /// it has sent is still on its way.
+    /// An idempotent producer loses its connection and reconnects to the next shard while its requests are still in
+    /// flight.
     Reconnects(u8),
-    /// The process ends, and starts anew.
+    /// The broker process exits and restarts.
     Ends(Restart),
 }
 
-/// What a client does.
+/// A client command.
 #[derive(Clone, Debug)]
 pub enum Command {
-    /// Produces one batch to each of some partitions.
+    /// Produces one batch to each of several partitions.
     Produce(Produce),
-    /// An idempotent producer sends again what it sent last, acknowledged or not: as many batches
-    /// as a broker has to remember.
+    /// Makes an idempotent producer resend the batches in the broker's deduplication window, whether acknowledged or
+    /// not.
     SendAgain,
-    /// Asks for a producer id.
+    /// Requests a producer ID.
     AskProducerId,
-    /// An idempotent producer leaves a sequence out.
+    /// Makes an idempotent producer skip a sequence number.
     LeaveGap {
-        /// To which topic.
+        /// The topic index.
         topic: u8,
-        /// Which partition, modulo their number.
+        /// The partition, modulo the partition count.
         partition: u8,
     },
-    /// Fetches.
+    /// Fetches records.
     Fetch(Fetch),
-    /// Creates a topic, if the name is free.
+    /// Creates a topic, unless the name is in use.
     Create {
-        /// Its name.
+        /// The topic index.
         topic: u8,
-        /// How many partitions.
+        /// The partition count.
         partitions: u8,
-        /// Its configurations.
+        /// The topic's configuration overrides.
         configs: Vec<(&'static str, &'static str)>,
     },
     /// Deletes a topic.
     Delete {
-        /// Its name.
+        /// The topic index.
         topic: u8,
     },
     /// Adds a partition.
     Grow {
-        /// To which topic.
+        /// The topic index.
         topic: u8,
     },
-    /// Sets a configuration of a topic.
+    /// Sets a topic configuration value.
     Configure {
-        /// Of which topic.
+        /// The topic index.
         topic: u8,
-        /// Its name.
+        /// The configuration key.
         name: &'static str,
-        /// Its value.
+        /// The new value.
         value: &'static str,
     },
     /// Deletes records.
     DeleteRecords {
-        /// Of which topic.
+        /// The topic index.
         topic: u8,
-        /// Of which partition, modulo their number.
+        /// The partition, modulo the partition count.
         partition: u8,
-        /// Up to where, in 256ths of what there is.
+        /// The new log start offset, in 256ths of the known offset range.
         upto: u8,
     },
-    /// Asks for offsets by time and for the ends of leader epochs.
+    /// Looks up an offset by timestamp.
     AskOffsets {
-        /// Of which topic.
+        /// The topic index.
         topic: u8,
-        /// Of which partition, modulo their number.
+        /// The partition, modulo the partition count.
         partition: u8,
     },
     /// Produces to the compacted topic.
     ProduceKeyed(ProduceKeyed),
     /// Reads the compacted topic.
     ReadKeyed(ReadKeyed),
-    /// Does something as a member of a group.
+    /// Performs a group member action.
     Group(GroupStep),
-    /// Does something with a transaction.
+    /// Performs a transaction action.
     Transact(Transact),
 }
 
-/// A produce.
+/// The parameters of a produce command.
 #[derive(Clone, Debug)]
 pub struct Produce {
-    /// To which topic.
+    /// The topic index.
     pub topic: u8,
-    /// The first partition, modulo their number.
+    /// The first partition, modulo the partition count.
     pub partition: u8,
-    /// To how many partitions.
+    /// The number of partitions to produce to.
     pub partitions: u8,
-    /// Records of each batch.
+    /// The number of records per batch.
     pub records: u8,
-    /// Bytes of each value.
+    /// The size of each value.
     pub bytes: u16,
-    /// As on the wire; always -1 for an idempotent producer.
+    /// The request's `acks`. Idempotent producers always use -1.
     pub acks: i16,
-    /// How far the timestamps lie from now, in seconds.
+    /// The offset of the record timestamps from the current time, in seconds.
     pub time_s: i16,
 }
 
-/// A fetch of some partitions of one topic.
+/// The parameters of a fetch from one topic.
 #[derive(Clone, Debug)]
 pub struct Fetch {
-    /// Of which topic.
+    /// The topic index.
     pub topic: u8,
-    /// The first partition, modulo their number.
+    /// The first partition, modulo the partition count.
     pub partition: u8,
-    /// Of how many partitions.
+    /// The number of partitions to fetch.
     pub partitions: u8,
-    /// From where.
+    /// The position to fetch from.
     pub from: From,
-    /// The bytes wanted.
+    /// The request's `max_bytes`.
     pub bytes_max: i32,
-    /// How long it may park.
+    /// The request's `max_wait_ms`.
     pub wait_ms: u32,
-    /// How long the consumer takes to read the answer.
+    /// The time that the consumer takes to read the response.
     pub takes_ms: u32,
-    /// Whether records of open transactions are left out.
+    /// Whether to use `read_committed` isolation.
     pub committed: bool,
-    /// Whether a partition of the session is given up, if there is a session.
+    /// Whether to remove a partition from the fetch session, if there is one.
     pub forgets: bool,
 }
 
-/// Where a fetch begins.
+/// The start position of a fetch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum From {
-    /// After what the consumer had last.
+    /// The consumer's current position.
     Next,
-    /// At the log's start.
+    /// The log start offset.
     Start,
-    /// Somewhere before where the consumer is, in 256ths.
+    /// An earlier offset, in 256ths of the consumer's current position.
     Before(u8),
 }
 
-/// How a process ends.
+/// The way in which the broker process is terminated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
-    /// It is told to stop.
+    /// A graceful shutdown.
     Stop,
-    /// kill -9.
+    /// SIGKILL.
     Kill,
-    /// The power fails.
+    /// A power loss.
     PowerCut,
 }
 
-/// When it ends.
+/// The point at which the process is terminated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Moment {
-    /// Now.
+    /// Immediately.
     Now,
-    /// When the disk operation so many changes from now was submitted.
+    /// When the nth mutating disk operation from now is submitted.
     Submitted(u16),
-    /// When it was carried out, and nobody knows yet.
+    /// When the nth mutating disk operation from now has completed, before the broker sees the result.
     Completed(u16),
 }
 
-/// An end and the next start.
+/// A process termination and the following startup.
 #[derive(Clone, Debug)]
 pub struct Restart {
-    /// How it ends.
+    /// The type of termination.
     pub end: End,
-    /// When.
+    /// The point of termination.
     pub moment: Moment,
-    /// Shards of the next start.
+    /// The number of shards after the restart.
     pub shards: u16,
-    /// Ends during the recoveries that follow.
+    /// Further crashes during the following recoveries.
     pub again: Vec<(End, Moment)>,
-    /// Something rots while the machine is off; then it ends at rest, unless it is to be among the
-    /// last commits.
+    /// The corruption to inject while the broker is down. The broker is then terminated while idle, unless the
+    /// corruption targets the last WAL batches.
     pub rot: Option<Rot>,
 }
 
-/// All jumps ahead of the wall clock together: below the day after which a broker forgets a
-/// producer, and may then take a batch of it twice.
+/// The limit on the sum of all forward clock jumps. It is below the one-day producer ID expiration, after which the
+/// broker may append a duplicate batch.
 const JUMPS_MAX_S: i32 = 20 * 3600;
 
 /// Configurations that topics are created with.
@@ -252,7 +252,7 @@ const TOPIC_KINDS: [&[(&str, &str)]; 8] = [
     &[("retention.bytes", "6000"), ("segment.ms", "10")],
 ];
 
-/// What configurations are changed to.
+/// Configuration changes applied to existing topics.
 const CHANGES: [(&str, &str); 8] = [
     ("write.caching", "true"),
     ("write.caching", "false"),
@@ -265,7 +265,7 @@ const CHANGES: [(&str, &str); 8] = [
 ];
 
 impl History {
-    /// The history of a seed, in which something rots at one end in so many.
+    /// Generates the history for `seed`. One in `rot_one_in` restarts corrupts a file.
     pub fn of_seed(seed: u64, rot_one_in: u64) -> History {
         let mut choices = Choices::new(seed);
         let shards = choices.u16(2, 3);
@@ -277,7 +277,7 @@ impl History {
             rot_one_in,
         };
         let mut steps = Vec::new();
-        for topic in 0..u8::try_from(draw.choices.between(2, 3)).expect("small") {
+        for topic in 0..u8::try_from(draw.choices.between(2, 3)).expect("value fits") {
             let what = What::Client(ADMIN, draw.create(topic));
             steps.push(Step { what, then_us: 300 });
         }
@@ -308,7 +308,8 @@ impl History {
         }
     }
 
-    /// Whether it has steps that this property judges. Not every history has groups, keys or transactions.
+    /// Returns whether the history has steps that `property` checks. Not every history has groups, a compacted topic or
+    /// transactions.
     pub fn bears_on(&self, property: &str) -> bool {
         self.commands().any(|command| match property {
             "transactions" => matches!(command, Command::Transact(_)),
@@ -327,11 +328,11 @@ impl History {
 
 struct Draw {
     choices: Choices,
-    /// The disk is never slow, so that something can be said of times.
+    /// Whether the disk is never delayed, so that latency can be checked.
     steady: bool,
-    /// Operations fail and the disk fills up.
+    /// Whether to inject disk errors and full disks.
     disk_faults: bool,
-    /// How far the wall clock may still jump ahead.
+    /// The remaining budget for forward clock jumps.
     jumps_left_s: i32,
     rot_one_in: u64,
 }
@@ -345,7 +346,7 @@ impl Draw {
             9..11 => self.choices.between(100, 2_000),
             _ => self.choices.between(1_000, 30_000),
         };
-        let then_us = u32::try_from(then_us).expect("small");
+        let then_us = u32::try_from(then_us).expect("value fits");
         Step { what, then_us }
     }
 
@@ -355,7 +356,7 @@ impl Draw {
             480..790 => self.fetch(),
             790..950 => What::Client(ADMIN, self.admin()),
             950..960 => {
-                let seconds = i32::try_from(self.choices.below(7 * 3600)).expect("small") - 3600;
+                let seconds = i32::try_from(self.choices.below(7 * 3600)).expect("value fits") - 3600;
                 let seconds = seconds.min(self.jumps_left_s);
                 self.jumps_left_s -= seconds.max(0);
                 What::ClockJumps { seconds }
@@ -379,7 +380,7 @@ impl Draw {
         }
     }
 
-    /// A read is tried again, so that it takes several errors in a row to matter.
+    /// Generates a disk error. The broker retries reads, so they may be failed several times in a row.
     fn failing(&mut self) -> What {
         let operation = self.choices.pick(&[
             Operation::Read,
@@ -412,7 +413,7 @@ impl Draw {
     }
 
     fn topic(&mut self) -> u8 {
-        // The first ones are the busiest.
+        // Favour the low topic indexes.
         self.choices.u8(TOPICS).min(self.choices.u8(TOPICS))
     }
 
@@ -436,8 +437,8 @@ impl Draw {
                 },
                 acks: self.choices.pick(&[-1, -1, -1, 1, 1, 0]),
                 time_s: match self.choices.below(6) {
-                    0 => i16::try_from(self.choices.below(3000)).expect("small"),
-                    1 => -i16::try_from(self.choices.below(600)).expect("small"),
+                    0 => i16::try_from(self.choices.below(3000)).expect("value fits"),
+                    1 => -i16::try_from(self.choices.below(600)).expect("value fits"),
                     _ => 0,
                 },
             }),
@@ -501,7 +502,8 @@ impl Draw {
         }
     }
 
-    /// An end; half of them come upon something that was answered just now, or was to be.
+    /// Generates a restart. Half of them directly follow a metadata or producer ID request, to crash just before or
+    /// after its response.
     fn ending(&mut self) -> Vec<Step> {
         if self.choices.one_in(2) {
             let moment = self.moment(30);
@@ -530,7 +532,7 @@ impl Draw {
                 )
             }
         };
-        let then_us = u32::try_from(self.choices.below(300)).expect("small");
+        let then_us = u32::try_from(self.choices.below(300)).expect("value fits");
         let moment = self.moment(3);
         vec![Step { what, then_us }, self.end(moment)]
     }

@@ -1,42 +1,42 @@
-//! What happens to the compacted topic of a history: drawn by a generator of its own and woven into
-//! the other steps, so that histories without one are what they would be.
+//! The compacted topic workload. It uses its own random generator and is interleaved with the other steps, so it does
+//! not change histories without a compacted topic.
 
 use crate::choices::Choices;
 use crate::history::{ADMIN, Command, KEYED, PRODUCERS, Step, What};
 
-/// One history in so many has a compacted topic.
+/// One in this many histories has a compacted topic.
 const ONE_IN: u64 = 3;
-/// Keys that come all the time, and all keys: more than a pass of compaction has room for.
+/// The number of frequently written keys. The total, `KEYS`, exceeds the key capacity of one compaction pass.
 const HOT_KEYS: u64 = 10;
 const KEYS: u64 = 400;
 
 /// One batch of keyed records.
 #[derive(Clone, Debug)]
 pub struct ProduceKeyed {
-    /// To which partition, modulo their number.
+    /// The partition, modulo the partition count.
     pub partition: u8,
-    /// The keys' numbers.
+    /// The key number of each record.
     pub keys: Vec<u16>,
-    /// Which of the records are tombstones: one in so many; 0 for none.
+    /// One in this many records is a tombstone; 0 for none.
     pub tombstones: u8,
-    /// Bytes of each value.
+    /// The size of each value.
     pub bytes: u16,
-    /// As on the wire.
+    /// The request's `acks`.
     pub acks: i16,
 }
 
-/// Reads a partition from somewhere to its end.
+/// A read of one partition from a given position to its end.
 #[derive(Clone, Debug)]
 pub struct ReadKeyed {
-    /// Which partition, modulo their number.
+    /// The partition, modulo the partition count.
     pub partition: u8,
-    /// From where, in 256ths of what there is.
+    /// The start position, in 256ths of the known end offset.
     pub from: u8,
-    /// The bytes wanted at a time.
+    /// The `max_bytes` of each fetch.
     pub bytes_max: i32,
 }
 
-/// What the topic is created with, besides its policy.
+/// Configurations that the topic is created with, in addition to `cleanup.policy`.
 const KINDS: [&[(&str, &str)]; 4] = [
     &[("segment.ms", "5"), ("min.cleanable.dirty.ratio", "0.0")],
     &[
@@ -52,7 +52,7 @@ const KINDS: [&[(&str, &str)]; 4] = [
     &[("max.compaction.lag.ms", "15"), ("compression.type", "lz4")],
 ];
 
-/// What it is changed to.
+/// Configuration changes applied to the topic.
 const CHANGES: [(&str, &str); 5] = [
     ("min.compaction.lag.ms", "0"),
     ("min.compaction.lag.ms", "4"),
@@ -61,7 +61,7 @@ const CHANGES: [(&str, &str); 5] = [
     ("compression.type", "zstd"),
 ];
 
-/// Puts steps of a compacted topic between those that are there, in some histories.
+/// In some histories, interleaves steps for a compacted topic with `steps`.
 pub(crate) fn weave(seed: u64, steps: &mut Vec<Step>) {
     let mut choices = Choices::new(seed ^ 0xc0c0_a5a5_1f2e_3d4c);
     if !choices.one_in(ONE_IN) {
@@ -117,7 +117,7 @@ fn draw(choices: &mut Choices) -> Step {
                 bytes: choices.u16(1, 300),
                 acks: choices.pick(&[-1, -1, 1]),
             };
-            // One without idempotence.
+            // Use a non-idempotent producer.
             client(PRODUCERS - 1, Command::ProduceKeyed(produce))
         }
     };
@@ -129,5 +129,5 @@ fn draw(choices: &mut Choices) -> Step {
 
 fn key(choices: &mut Choices) -> u16 {
     let keys = choices.pick(&[HOT_KEYS, HOT_KEYS, KEYS]);
-    u16::try_from(choices.below(keys)).expect("small")
+    u16::try_from(choices.below(keys)).expect("value fits")
 }

@@ -1,10 +1,10 @@
-//! The whole broker above the sockets, simulated: several shards with their storage, clients that
-//! produce, fetch and administrate, and a machine that is killed, loses its power, fails and slows
-//! down. A history is drawn from a seed; a model that knows only what the clients were told, and
-//! what is sure on the disk, checks a list of properties after each step: see `properties`.
+//! Deterministic simulation of the whole broker above the network layer. Several shards and their storage serve
+//! producers, consumers and an admin client, while the simulator injects kills, power losses, disk errors and delays. A
+//! history of such steps is generated from a seed. After each step, the checks in `properties` run against a model that
+//! knows only client-visible results and the durable disk contents.
 //!
-//! Owns the histories, the clients and the model. It must not know how the broker works: it
-//! calls what `tailwater-broker` offers to the server, and `check_invariants`.
+//! This crate must not depend on broker internals: it calls only the API that `tailwater-broker` offers to the server,
+//! plus `check_invariants`.
 
 mod checker;
 mod choices;
@@ -29,18 +29,18 @@ use tailwater_shards::planted::{self, Planted};
 pub use history::History;
 pub use shrink::{Shrunk, shrink};
 
-/// How a history is run.
+/// Options for running a history.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// A mistake on purpose (feature `planted`).
+    /// A deliberate bug to enable (requires the `planted` feature).
     pub planted: Option<Planted>,
-    /// Print what happens.
+    /// Whether to print every event.
     pub print: bool,
-    /// At one end in so many something rots.
+    /// One in this many restarts corrupts a file.
     pub rot_one_in: u64,
 }
 
-/// How seldom something rots, unless it is said.
+/// The default corruption rate: one in this many restarts.
 pub const ROT_ONE_IN: u64 = 40;
 
 impl Default for Options {
@@ -53,29 +53,29 @@ impl Default for Options {
     }
 }
 
-/// What a history was made of.
+/// Statistics of one run.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Stats {
-    /// Operations that clients began.
+    /// The number of client operations started.
     pub operations: u64,
-    /// Disk operations of the broker.
+    /// The number of disk operations submitted by the broker.
     pub ios: u64,
-    /// Kills and power cuts, but for the one that ends every history.
+    /// The number of kills and power losses, excluding those that end every history.
     pub cuts: u64,
-    /// Starts that stood, but for the first and the last.
+    /// The number of successful startups, excluding the first and the last.
     pub recoveries: u64,
-    /// Starts that could not tell all that was lost.
+    /// The number of startups that reported data loss of unknown extent.
     pub doubts: u64,
-    /// Shards of the first start.
+    /// The number of shards at the first startup.
     pub shards: u16,
-    /// Clients that did something.
+    /// The number of clients that were given a command.
     pub clients: u16,
-    /// A hash over all that happened.
+    /// A hash of the simulator's event trace.
     pub trace: u64,
 }
 
 impl Stats {
-    /// Whether the history is large enough to count.
+    /// Returns whether the run was large enough to count as meaningful coverage.
     pub fn counts(&self) -> bool {
         self.shards >= 2
             && self.clients >= 3
@@ -85,16 +85,16 @@ impl Stats {
     }
 }
 
-/// What did not hold.
+/// A property violation.
 #[derive(Clone, Debug)]
 pub struct Violation {
-    /// The seed that brings it back.
+    /// The seed that reproduces the violation.
     pub seed: u64,
-    /// The step of the history at which it came out.
+    /// The index of the step at which the violation was detected.
     pub step: usize,
-    /// Which property.
+    /// The name of the violated property.
     pub property: &'static str,
-    /// What is wrong.
+    /// A description of the violation.
     pub message: String,
 }
 
@@ -110,10 +110,10 @@ impl std::fmt::Display for Violation {
     }
 }
 
-/// Runs the history of a seed.
+/// Generates and runs the history for `seed`.
 ///
 /// # Errors
-/// The first property that does not hold.
+/// The first property violation.
 pub fn run(seed: u64, options: &Options) -> Result<Stats, Violation> {
     run_history(&History::of_seed(seed, options.rot_one_in), options)
 }
@@ -121,7 +121,7 @@ pub fn run(seed: u64, options: &Options) -> Result<Stats, Violation> {
 /// Runs a history.
 ///
 /// # Errors
-/// The first property that does not hold.
+/// The first property violation.
 pub fn run_history(history: &History, options: &Options) -> Result<Stats, Violation> {
     planted::set(options.planted);
     let result = runner::run(history, options);

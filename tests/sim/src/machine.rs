@@ -1,5 +1,4 @@
-//! A boot of the broker: recovery on shard 0, a storage and a broker on each shard, and the
-//! connections of the clients.
+//! One simulated broker process: recovery on shard 0, storage and a broker on each shard, and the client connections.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -27,12 +26,12 @@ use crate::event::{Event, Started};
 use crate::world::Shared;
 
 pub(crate) const DATA: &str = "/data";
-/// What the broker keeps free.
+/// The disk space that the broker keeps free.
 const RESERVE_BYTES: u64 = 256 << 10;
 
-/// What one request brings at most: four batches that fit a WAL file, and what is small.
+/// The maximum size of one request: four batches that each fit in a WAL file, plus overhead.
 const REQUEST_BYTES_MAX: usize = 4 * (16 << 10) + 4096;
-/// What replies may hold: so little that the replies of two slow readers are one too many.
+/// The response memory limit, small enough that two slow readers exceed it.
 const REPLY_BYTES: u64 = 1 << 20;
 
 const SETTINGS: [(&str, &str); 3] = [
@@ -41,8 +40,8 @@ const SETTINGS: [(&str, &str); 3] = [
     ("transaction.state.log.num.partitions", "3"),
 ];
 
-/// Small files: rings turn, tails are carried and segments written in every history. With a staging
-/// ring of two blocks commits often find no room there.
+/// Returns a configuration with small files, so that every history recycles WAL files, relocates unflushed tails and
+/// writes segments. The staging buffer has only two blocks, so WAL batches often do not fit in it.
 fn storage_config(staging: Option<&str>, commits_in_flight_max: usize) -> StorageConfig {
     StorageConfig {
         commits_in_flight_max,
@@ -50,7 +49,8 @@ fn storage_config(staging: Option<&str>, commits_in_flight_max: usize) -> Storag
         wal_bytes: 256 << 10,
         wal_first_file_bytes: 32 << 10,
         wal_file_bytes: 32 << 10,
-        // All in flight together are about a file: a start looks for commits behind one without any no further.
+        // Keep all in-flight WAL batches within about one file, because recovery does not scan past a file without
+        // batches.
         commit_bytes_max: (32 << 10) / commits_in_flight_max.max(2),
         pending_bytes_max: 32 << 10,
         disk_reserve_bytes: RESERVE_BYTES,
@@ -63,7 +63,7 @@ fn storage_config(staging: Option<&str>, commits_in_flight_max: usize) -> Storag
     }
 }
 
-/// Few coordinators, whose snapshots are made often.
+/// Returns settings with few coordinator partitions and frequent snapshots.
 fn settings() -> Result<BrokerSettings, String> {
     let pairs = SETTINGS.map(|(name, value)| (name.to_owned(), value.to_owned()));
     let settings = BrokerSettings::from_pairs(&pairs.into());
@@ -72,30 +72,30 @@ fn settings() -> Result<BrokerSettings, String> {
     Ok(settings)
 }
 
-/// One boot, as the shards and the driver share it.
+/// The state of one broker process, shared by its shards and the runner.
 pub(crate) struct Boot {
     pub(crate) shards: u16,
-    /// Where it has staging rings.
+    /// The directory for staging buffers, if any.
     staging: Option<&'static str>,
     commits_in_flight_max: usize,
     pub(crate) shared: Rc<Shared>,
     ends: RefCell<BTreeMap<u16, BrokerMeshEnds>>,
     seeds: RefCell<BTreeMap<u16, (ShardSeed, BrokerSeed)>>,
-    /// What the recovery found; taken when it is told.
+    /// The recovery result, until it is reported to the model.
     found: RefCell<Option<Started>>,
     standing: RefCell<BTreeMap<u16, Weak<(Broker, Storage)>>>,
-    /// The checker has read everything, and the clients go on.
+    /// Whether the checker has read everything after startup, so that clients may resume.
     pub(crate) is_open: Cell<bool>,
     refused: Cell<bool>,
     stopping: Cell<bool>,
     stopped: Cell<u16>,
     bell: Notify,
-    /// The most that the parts of any shard's memory have held.
+    /// The peak usage of each memory component on any shard.
     peaks: RefCell<BTreeMap<&'static str, usize>>,
 }
 
 impl Boot {
-    /// Begins a boot.
+    /// Starts a broker process.
     pub(crate) fn begin(
         sim: &mut Simulation,
         shards: u16,
@@ -103,7 +103,7 @@ impl Boot {
     ) -> (Process, Rc<Boot>) {
         let places = [None, None, Some("/memory"), Some(STAGING_DIR_NAME)];
         let staging = shared.flags.borrow_mut().pick(&places);
-        // Two, mostly, as by default.
+        // Usually the default of two.
         let commits_in_flight_max = shared.flags.borrow_mut().pick(&[2, 2, 2, 1, 4]);
         let boot = Rc::new(Boot {
             shards,
@@ -126,18 +126,18 @@ impl Boot {
         (process, boot)
     }
 
-    /// Tells the process to stop by itself.
+    /// Requests a graceful shutdown.
     pub(crate) fn stop(&self) {
         self.stopping.set(true);
         self.bell.notify_all();
     }
 
-    /// A client whose connection broke makes another.
+    /// Wakes the shards to reconnect clients whose connection broke.
     pub(crate) fn call_for_connections(&self) {
         self.bell.notify_all();
     }
 
-    /// Panics if what must hold does not.
+    /// Checks the shard's invariants, panicking on a violation, and samples its memory usage.
     pub(crate) fn check_invariants(&self, shard: u16) {
         let standing = self.standing.borrow().get(&shard).and_then(Weak::upgrade);
         if let Some(standing) = standing {
@@ -195,13 +195,13 @@ impl Boot {
             }
         };
         let ends = self.ends.borrow_mut().remove(&me.0);
-        let mesh = ends.expect("each shard has its ends").attach();
+        let mesh = ends.expect("each shard has a mesh endpoint").attach();
         let config = BrokerConfig {
             nodes: Nodes::one(1),
             data_dir: DATA.to_owned(),
         };
         let broker = Broker::start(seed, storage.clone(), mesh.clone(), &config)
-            .expect("what is stored of producers is understood");
+            .expect("the stored producer state is valid");
         broker.bound_replies(REPLY_BYTES);
         let standing = Rc::new((broker.clone(), storage.clone()));
         self.standing
@@ -230,7 +230,7 @@ impl Boot {
             Ok(eras)
         });
         let recovered = recovered.await.map_err(|error| error.to_string())?;
-        let metadata = replayed.expect("it was called");
+        let metadata = replayed.expect("recovery replayed the metadata");
         let report = recovered.report;
         let topics = metadata.image().topics();
         let topics = topics.filter(|topic| !checker::INTERNAL_TOPICS.contains(&&*topic.name));
@@ -264,7 +264,7 @@ impl Boot {
             sleep(Duration::from_micros(200)).await;
         }
         if me == ShardId(0) {
-            let found = self.found.borrow_mut().take().expect("it was recovered");
+            let found = self.found.borrow_mut().take().expect("recovery has completed");
             if found.unknown_losses {
                 self.shared.told.borrow_mut().lose_unknown();
             }
@@ -312,14 +312,14 @@ fn eras(state: &MetadataState) -> BTreeMap<Uuid, TopicEra> {
         .collect()
 }
 
-/// Checks the files of all topics that live, with the machine off.
+/// Verifies the files of all existing topics while the broker is down.
 pub(crate) async fn verify() -> Vec<String> {
     let known = |replay: &MetadataReplay| metadata(replay).map(|state| eras(&state));
     let report = verify_known(Path::new(DATA), None, known).await;
     report.problems.iter().map(ToString::to_string).collect()
 }
 
-/// Wakes the clients' connections.
+/// Wakes the clients' connection tasks.
 pub(crate) fn wake(clients: &[Rc<Client>]) {
     for client in clients {
         client.bell.notify_one();

@@ -1,8 +1,8 @@
-//! `tailwater-sim`: runs histories on all cores, or one of them in full.
+//! `tailwater-sim`: runs many histories in parallel, or replays one with a full trace.
 #![allow(
     clippy::print_stdout,
     clippy::disallowed_methods,
-    reason = "a command that prints, and that measures its own rate on threads of its own"
+    reason = "a command-line tool that prints, spawns threads and measures real time"
 )]
 
 use std::process::ExitCode;
@@ -14,10 +14,10 @@ use clap::Parser;
 use tailwater_shards::planted::Planted;
 use tailwater_sim::{Options, ROT_ONE_IN, Stats, run, run_history, shrink};
 
-/// Simulates the whole broker.
+/// Run deterministic simulation tests of the broker.
 #[derive(Parser)]
 struct Arguments {
-    /// How many histories.
+    /// Number of histories to run.
     #[arg(long, default_value_t = 1000)]
     seeds: u64,
     /// The first seed.
@@ -26,19 +26,19 @@ struct Arguments {
     /// Replay one history and print it.
     #[arg(long)]
     seed: Option<u64>,
-    /// At one end in so many something rots.
+    /// Corrupt a file at one in this many restarts.
     #[arg(long, default_value_t = ROT_ONE_IN, value_parser = clap::value_parser!(u64).range(1..))]
     rot: u64,
-    /// A bug on purpose, by its name (feature `planted`).
+    /// Enable the named deliberate bug (requires the `planted` feature).
     #[arg(long)]
     plant: Option<String>,
-    /// Histories run side by side; all cores by default.
+    /// Number of histories to run in parallel; defaults to the number of CPUs.
     #[arg(long)]
     threads: Option<usize>,
-    /// Go on after so many failures.
+    /// Stop after this many failures.
     #[arg(long, default_value_t = 1)]
     failures: usize,
-    /// Print all that happens in a shrunk history.
+    /// Print every event of each shrunk history.
     #[arg(long)]
     show: bool,
 }
@@ -60,7 +60,7 @@ fn main() -> ExitCode {
     let planted = arguments
         .plant
         .as_deref()
-        .map(|name| Planted::from_name(name).unwrap_or_else(|| panic!("{name} is no planted bug")));
+        .map(|name| Planted::from_name(name).unwrap_or_else(|| panic!("unknown --plant name: {name}")));
     let options = Options {
         planted,
         print: false,
@@ -73,7 +73,7 @@ fn main() -> ExitCode {
         };
         return match run(seed, &printed) {
             Ok(stats) => {
-                println!("seed {seed} holds: {stats:?}");
+                println!("seed {seed} passed: {stats:?}");
                 ExitCode::SUCCESS
             }
             Err(violation) => {
@@ -95,7 +95,7 @@ fn main() -> ExitCode {
                 shrunk.history.steps.len()
             );
             println!(
-                "  {} shards, the machine's chance from seed {}",
+                "  {} shards, simulator seed {}",
                 shrunk.history.shards, shrunk.history.seed
             );
             for step in &shrunk.history.steps {
@@ -106,7 +106,7 @@ fn main() -> ExitCode {
                     print: true,
                     ..options.clone()
                 };
-                // It ends in the violation that is printed above.
+                // Ignore the result: it is the violation printed above.
                 let _ = run_history(&shrunk.history, &printed);
             }
         }
@@ -131,7 +131,7 @@ fn run_all(arguments: &Arguments, options: &Options) -> Sums {
                         break;
                     }
                     let result = run(seed, options);
-                    let mut sums = sums.lock().expect("nobody panics with it");
+                    let mut sums = sums.lock().expect("the mutex is not poisoned");
                     match result {
                         Ok(stats) => sums.add(&stats),
                         Err(violation) => {
@@ -172,7 +172,7 @@ impl Sums {
         let seconds = began.elapsed().as_secs_f64();
         let mean = |sum: u64| sum as f64 / self.counted.max(1) as f64;
         println!(
-            "{} histories ({} count) in {seconds:.1} s, {:.0} a second; mean of a history: {:.0} operations, {:.0} I/Os, {:.1} cuts, {:.1} starts; {} had a start that could not tell all that was lost, {} failed",
+            "{} histories ({} large enough to count) in {seconds:.1} s, {:.0}/s; mean per history: {:.0} operations, {:.0} I/Os, {:.1} crashes, {:.1} recoveries; {} had data loss of unknown extent, {} failed",
             self.histories,
             self.counted,
             self.histories as f64 / seconds,

@@ -1,4 +1,4 @@
-//! A line for each event of a history.
+//! Formats events for the trace output.
 
 use crate::event::Event;
 use crate::facts::Facts;
@@ -10,13 +10,13 @@ pub(crate) fn event(facts: &Facts, event: &Event) -> String {
             batch,
             result: Ok(base),
         } => {
-            format!("answered {} at {base}", facts.name_of(*batch))
+            format!("acked    {} at {base}", facts.name_of(*batch))
         }
         Event::Answered {
             batch,
             result: Err(code),
         } => {
-            format!("refused  {} with error {code}", facts.name_of(*batch))
+            format!("rejected {} with error {code}", facts.name_of(*batch))
         }
         Event::Fetched(fetched) => format!(
             "fetched  by client {} {:?} from {} (epoch {}): {:?}, error {:?}, high watermark {}, start {}, diverging {:?}",
@@ -47,12 +47,12 @@ pub(crate) fn event(facts: &Facts, event: &Event) -> String {
             read.error
         ),
         Event::Started(started) => format!(
-            "started  generation {}, {} topics, damage {:?}",
+            "started  generation {}, {} topics, corruption {:?}",
             started.generation,
             started.topics.len(),
             started.damage
         ),
-        Event::Met(topic) => format!("met      {} {}", topic.name, topic.id),
+        Event::Met(topic) => format!("topic    {} {}", topic.name, topic.id),
         other => format!("{other:?}"),
     }
 }

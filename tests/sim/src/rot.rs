@@ -1,4 +1,4 @@
-//! What rots while the machine is off: one bit of a file, or a block that cannot be read any more.
+//! Corruption injected while the broker is down: a flipped bit or an unreadable block.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -13,42 +13,42 @@ use crate::event::Tp;
 use crate::history::{Step, What};
 use crate::machine::DATA;
 
-/// One history in so many has a last commit rot under load.
+/// One in this many histories corrupts a recent WAL batch after a crash under load.
 const UNDER_LOAD_ONE_IN: u64 = 6;
-/// How many of a WAL's commits are its last ones.
+/// The number of batches at the end of a WAL that count as recent.
 const LAST_COMMITS: usize = 6;
 
-/// What rots.
+/// A corruption to inject.
 #[derive(Clone, Copy, Debug)]
 pub struct Rot {
-    /// Where: a number from which file and byte follow.
+    /// The seed that selects the file and the byte.
     pub at: u64,
-    /// A whole block cannot be read any more, and not one bit has flipped.
+    /// Whether to make a whole block unreadable instead of flipping a bit.
     pub unreadable: bool,
-    /// In which files.
+    /// The files to choose from.
     pub victim: Victim,
 }
 
-/// Which files may rot.
+/// The set of files that a corruption may affect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Victim {
-    /// Any but the snapshots of groups.
+    /// Any file except group snapshots.
     AnyFile,
-    /// A snapshot of groups.
+    /// A group coordinator snapshot.
     Snapshot,
-    /// A commit among the last of a WAL, which later ones prove to have been durable: so late that
-    /// nothing beside the WAL need know yet whose records it held.
+    /// One of the last WAL batches that later batches prove to have been durable. It is so recent that no file outside
+    /// the WAL may yet record which partitions it contained.
     LastCommits,
 }
 
-/// Has one of the last commits rot at one end of some histories, where nothing else rots.
+/// In some histories, corrupts a recent WAL batch at one restart that has no other corruption.
 pub(crate) fn weave(seed: u64, steps: &mut [Step]) {
     let mut choices = Choices::new(seed ^ 0x726f_7420_6c61_7374);
     if !choices.one_in(UNDER_LOAD_ONE_IN) {
         return;
     }
-    // Not where the start after it is cut, too: that may take the commits that prove it, which the end
-    // has left unsynced, and then nobody can tell it from one that was never durable.
+    // Skip restarts whose recovery also crashes. That could discard the unsynced batches that prove durability, making
+    // the corruption indistinguishable from a torn write.
     let ends = steps.iter_mut().filter_map(|step| match &mut step.what {
         What::Ends(restart) if restart.rot.is_none() && restart.again.is_empty() => Some(restart),
         _ => None,
@@ -65,7 +65,7 @@ pub(crate) fn weave(seed: u64, steps: &mut [Step]) {
     });
 }
 
-/// What kind of file has rotted.
+/// The type of a corrupted file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Root,
@@ -73,7 +73,7 @@ pub(crate) enum Kind {
     Wal,
     Segment,
     Index,
-    /// Of groups.
+    /// A group coordinator snapshot.
     Snapshot,
 }
 
@@ -85,22 +85,22 @@ const KINDS: [Kind; 5] = [
     Kind::Root,
 ];
 
-/// What has rotted.
+/// A corruption that has been injected.
 #[derive(Clone, Debug)]
 pub(crate) struct Rotten {
     pub(crate) path: PathBuf,
     pub(crate) kind: Kind,
-    /// Whose file it is.
+    /// The partition that the file belongs to, if any.
     pub(crate) tp: Option<Tp>,
     at: u64,
-    /// The bit that has flipped; none: the block cannot be read.
+    /// The flipped bit, or `None` if the block was made unreadable.
     mask: Option<u8>,
-    /// What the block held.
+    /// The original contents of the block.
     block: Vec<u8>,
 }
 
 impl Rotten {
-    /// Lets something rot, if there is anything of the kind that is chosen.
+    /// Injects a corruption. Returns `None` if no file of the chosen type has data to corrupt.
     pub(crate) fn choose(sim: &mut Simulation, rot: Rot) -> Option<Rotten> {
         let mut choices = Choices::new(rot.at);
         let kind = match rot.victim {
@@ -126,7 +126,7 @@ impl Rotten {
             }
         };
         let bytes = sim.read_file(&path).ok()?;
-        // Most of a WAL file is empty.
+        // Choose among nonzero bytes, because most of a WAL file is empty.
         let place = place.start..place.end.min(bytes.len());
         let used: Vec<usize> = place.filter(|at| bytes[*at] != 0).collect();
         if used.is_empty() {
@@ -148,7 +148,7 @@ impl Rotten {
         Some(rotten)
     }
 
-    /// A block of a WAL file that cannot be read any more.
+    /// Creates an unreadable block in a WAL file, for tests.
     #[cfg(test)]
     pub(crate) fn wal(path: &str) -> Rotten {
         Rotten {
@@ -165,8 +165,8 @@ impl Rotten {
         self.mask.is_some()
     }
 
-    /// Makes it good, if it is there: a start that was refused alters nothing but what earlier starts
-    /// that were refused have left.
+    /// Undoes the corruption if the file still exists. A failed startup changes nothing except leftovers of earlier
+    /// failed startups.
     pub(crate) fn heal(&self, sim: &Simulation) {
         let faults = sim.faults();
         let healed = match self.mask {
@@ -185,26 +185,26 @@ impl Rotten {
         struck.expect("a file that was just read");
     }
 
-    /// Whether a sentence names the file.
+    /// Returns whether a message mentions the corrupted file.
     pub(crate) fn is_named(&self, sentence: &str) -> bool {
         let name = self.path.file_name().unwrap_or_default();
         sentence.contains(&*name.to_string_lossy())
     }
 }
 
-/// Where the header of a WAL file says at which LSN it begins.
+/// The position of the start LSN in a WAL file header.
 const FILE_LSN: usize = 58;
-/// Where a commit's header says its LSN, up to where the WAL was durable, and its length.
+/// The positions of the LSN, the durable LSN and the length in a WAL batch header.
 const COMMIT_LSN: usize = 16;
 const COMMIT_DURABLE: usize = 32;
 const COMMIT_LENGTH: usize = 44;
-/// Where the first entry's header is: a commit without one holds zeros there.
+/// The position of the first entry header, which is zero in a WAL batch without entries.
 const COMMIT_ENTRY: usize = 96;
 
-/// A commit in a WAL file.
+/// A batch in a WAL file.
 struct Commit {
     lsn: u64,
-    /// What begins below was durable when it was built.
+    /// The durable LSN when this batch was built: all batches that start below it were durable.
     durable: u64,
     has_entry: bool,
     path: PathBuf,
@@ -215,7 +215,7 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
 }
 
-/// The commits of a WAL file's present use.
+/// Returns the batches written to a WAL file since it was last recycled.
 fn commits(path: &Path, bytes: &[u8]) -> Vec<Commit> {
     let mut found = Vec::new();
     let Some(blocks) = bytes.get(BLOCK_BYTES..) else {
@@ -242,10 +242,10 @@ fn commits(path: &Path, bytes: &[u8]) -> Vec<Commit> {
     found
 }
 
-/// The last commits with something in them that later ones of their WAL prove to have been durable,
-/// and where they are. Of WALs of the last generation only.
+/// Returns the file and byte range of the last non-empty WAL batches that later batches prove to have been durable.
+/// Considers only the latest generation.
 fn last_commits(sim: &Simulation, paths: &[PathBuf]) -> Vec<(PathBuf, Range<usize>)> {
-    // Generation, shard and number: as many digits in each name.
+    // File names consist of generation, shard and sequence number, each with a fixed width.
     let wal_of = |path: &Path| Some(path.file_name()?.to_str()?.rsplit_once('-')?.0.to_owned());
     let newest = paths.iter().filter_map(|path| wal_of(path)).max();
     let newest = newest.unwrap_or_default();
@@ -253,7 +253,7 @@ fn last_commits(sim: &Simulation, paths: &[PathBuf]) -> Vec<(PathBuf, Range<usiz
     let mut wals: BTreeMap<String, Vec<Commit>> = BTreeMap::new();
     for path in paths {
         let wal = wal_of(path).filter(|wal| wal.starts_with(generation));
-        // A power cut may have left a block that cannot be read.
+        // A power loss may have left an unreadable block.
         if let (Some(wal), Ok(bytes)) = (wal, sim.read_file(path)) {
             wals.entry(wal).or_default().extend(commits(path, &bytes));
         }

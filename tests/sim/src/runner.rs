@@ -1,4 +1,4 @@
-//! Runs a history: hands the clients their commands, disturbs the machine, starts it again.
+//! Runs a history: dispatches client commands, injects faults and restarts the broker.
 
 use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
@@ -21,15 +21,15 @@ use crate::rot::{Rot, Rotten, Victim};
 use crate::world::Shared;
 use crate::{Options, Stats, Violation};
 
-/// A disk without bounds.
+/// An effectively unlimited disk size.
 const DISK_BYTES: u64 = 1 << 40;
-/// Starts may fail so often in a row, each for a reason of its own.
+/// The maximum number of consecutive startup attempts. Each may fail for a different injected reason.
 const STARTS_MAX: u32 = 12;
-/// How long a machine rests before something rots: an idle shard covers its last commit.
+/// The idle time before injecting corruption, so that each shard confirms its last WAL batch with a no-op record.
 const REST: Duration = Duration::from_millis(200);
-/// How long the load goes on before one of the last commits rots.
+/// The time under load before corrupting a recent WAL batch.
 const LOAD: Duration = Duration::from_millis(8);
-/// How long the clients may take to finish once nothing disturbs the machine.
+/// The time limit for clients to finish once all faults are cleared.
 const FINISH_MAX: Duration = Duration::from_secs(60);
 
 thread_local! {
@@ -37,7 +37,7 @@ thread_local! {
     static IS_RUNNING: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
 }
 
-/// Keeps the first panic of a history as its message, and prints none.
+/// Installs a panic hook that saves the first panic message of a run instead of printing it.
 fn keep_panics() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
@@ -54,7 +54,7 @@ fn keep_panics() {
     });
 }
 
-/// Set: a property does not hold, and the history ends.
+/// The error that ends a run after a property violation has been recorded.
 struct Broken;
 
 struct Runner {
@@ -63,11 +63,11 @@ struct Runner {
     process: Process,
     boot: Rc<RefCell<Rc<Boot>>>,
     next_shards: u16,
-    /// Ends during the recoveries to come.
+    /// Crashes to inject during the following recoveries.
     again: VecDeque<(End, Moment)>,
     stats: Stats,
     told_to_stop: bool,
-    /// A start has stood.
+    /// Whether any startup has succeeded.
     has_served: bool,
 }
 
@@ -129,23 +129,23 @@ impl Runner {
                 return;
             }
         }
-        self.stats.clients = u16::try_from(clients.len()).expect("few");
+        self.stats.clients = u16::try_from(clients.len()).expect("value fits");
         self.shared.step.set(history.steps.len());
-        // Ends that were planned may not have come true.
+        // Force a crash if none of the scheduled ones was triggered.
         if self.stats.cuts == 0 {
             self.sim.power_cut();
             if self.stay_up().is_err() {
                 return;
             }
         }
-        // What every history ends with does not make it one that counts.
+        // Exclude the final crashes, which every history has, from the statistics.
         let (cuts, recoveries) = (self.stats.cuts, self.stats.recoveries);
-        // Nothing is left to break what is not broken already.
+        // Ignore the result: any violation is already recorded, and no steps follow.
         let _ = self.finish();
         (self.stats.cuts, self.stats.recoveries) = (cuts, recoveries);
     }
 
-    /// After each step of the machine the shard that was at work is looked at, and the properties.
+    /// Installs a hook that checks the properties, and the invariants of the shard that ran, after each simulator step.
     fn watch(&mut self) {
         let (shared, boot) = (self.shared.clone(), self.boot.clone());
         self.sim.on_step(move |step| {
@@ -234,20 +234,20 @@ impl Runner {
         self.shared.tell(Event::Disturbed(Disturbance::Failing));
     }
 
-    /// Ends the process at rest, and starts it again on what has rotted meanwhile. At rest, since of
-    /// a last commit that nothing behind it proves to have been durable nobody can tell rot from a
-    /// torn write. Or under load, and of the last commits one rots that others behind it prove.
+    /// Terminates the process, injects corruption and restarts. Normally the broker is idle first, because corruption
+    /// in a WAL batch that no later batch proves durable is indistinguishable from a torn write. For
+    /// `Victim::LastCommits` it is terminated under load, and a batch that is proven durable is corrupted.
     fn restart_rotten(&mut self, restart: &Restart, rot: Rot) -> Result<(), Broken> {
         if rot.victim == Victim::LastCommits {
             self.calm();
             self.sim.run_for(LOAD);
             self.stay_up()?;
-            // A cut that was planned before and has not come true would fall into the next start, and take
-            // what proves them.
+            // Cancel any scheduled crash. It would hit the next startup and could discard the batches that prove
+            // durability.
             self.sim.cut_no_more();
         } else {
             self.settle()?;
-            // A disk that was slow may still be at what proves the last commits.
+            // A delayed disk may still be writing the batches that prove durability.
             let slow_until_ns = self.shared.facts.borrow().slow_until_ns.unwrap_or_default();
             let left_ns = slow_until_ns.saturating_sub(self.sim.now().as_nanos());
             self.sim.run_for(Duration::from_nanos(left_ns));
@@ -272,11 +272,11 @@ impl Runner {
         self.stand()
     }
 
-    /// A start was refused for what has rotted: nothing was altered, so that it can be made good.
+    /// Undoes the corruption that made startup fail. This is possible because a failed startup changes nothing.
     fn heal(&mut self) -> Result<(), Broken> {
         let rotten = self.shared.facts.borrow().rot.last().cloned();
         rotten
-            .expect("a start is refused for something")
+            .expect("a corruption caused the failed startup")
             .heal(&self.sim);
         self.shared.tell(Event::Healed);
         self.check()
@@ -320,7 +320,7 @@ impl Runner {
         }
     }
 
-    /// Starts the process again if it has ended.
+    /// Restarts the process if it has exited.
     fn stay_up(&mut self) -> Result<(), Broken> {
         self.check()?;
         if self.sim.is_running(self.process) {
@@ -356,7 +356,7 @@ impl Runner {
         self.boot.replace(boot);
     }
 
-    /// Runs until the process serves, starting it again as often as it is ended on the way.
+    /// Runs until the broker serves requests, restarting it whenever it exits during startup.
     fn stand(&mut self) -> Result<(), Broken> {
         for attempt in 0..STARTS_MAX {
             if let Some((end, moment)) = self.again.pop_front() {
@@ -369,7 +369,7 @@ impl Runner {
             while !self.boot.borrow().is_open.get() && self.sim.is_running(self.process) {
                 if self.sim.now() >= until {
                     self.shared
-                        .violated("starts", "a start never comes to its end".to_owned());
+                        .violated("startup", "startup timed out".to_owned());
                 }
                 self.sim.run_for(Duration::from_micros(500));
                 self.check()?;
@@ -390,20 +390,20 @@ impl Runner {
             self.begin();
         }
         self.shared.violated(
-            "starts",
-            "it does not start, however often it is tried".to_owned(),
+            "startup",
+            "startup failed on every attempt".to_owned(),
         );
         Err(Broken)
     }
 
-    /// Ends all faults.
+    /// Clears all disk faults.
     fn calm(&mut self) {
         self.sim.faults().clear();
         self.free_disk();
     }
 
-    /// Lets the clients come to their end undisturbed, cuts the power once more and looks at
-    /// everything: through the broker, and at the files with the machine off.
+    /// Lets the clients finish without faults, cuts the power once more, and checks all data: first through the broker,
+    /// then by verifying the files offline.
     fn finish(&mut self) -> Result<(), Broken> {
         self.settle()?;
         self.sim.power_cut();
@@ -415,10 +415,10 @@ impl Runner {
         self.check()
     }
 
-    /// Ends all faults and lets the clients come to their end.
+    /// Clears all faults and waits for the clients to finish.
     fn settle(&mut self) -> Result<(), Broken> {
         self.calm();
-        // A plan that has not come true is forgotten with the next one.
+        // A scheduled crash that has not been triggered stays pending until the next one replaces it.
         self.stay_up()?;
         let until = self.sim.now() + FINISH_MAX;
         while !self.shared.clients.iter().all(|client| client.is_idle()) {

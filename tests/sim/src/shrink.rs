@@ -1,33 +1,32 @@
-//! Makes a failing history small: leaves out as many steps as it can while the same property
-//! still does not hold.
+//! Shrinks a failing history by removing as many steps as possible while the same property is still violated.
 
 use crate::history::{History, Step};
 use crate::{Options, Violation, run_history};
 
-/// A failing history from which no step can be left out.
+/// A minimized failing history.
 #[derive(Clone, Debug)]
 pub struct Shrunk {
-    /// The history.
+    /// The minimized history.
     pub history: History,
-    /// How it fails.
+    /// The violation that the minimized history causes.
     pub violation: Violation,
-    /// How many steps it had.
+    /// The number of steps before shrinking.
     pub steps_before: usize,
 }
 
-/// How many histories are tried at most.
+/// The maximum number of candidate runs.
 const TRIES_MAX: u32 = 3000;
-/// What is left out shifts all chance that follows, so that what went wrong may not come about
-/// again: each smaller history is tried with so many seeds of the machine's chance.
+/// The number of simulator seeds tried per candidate. Removing a step shifts all later random choices, so the failure
+/// may not recur with the original seed.
 const CHANCES: u64 = 4;
 
-/// Shrinks the history of a seed; `None` if nothing is wrong with it.
+/// Shrinks the history for `seed`. Returns `None` if it passes.
 pub fn shrink(seed: u64, options: &Options) -> Option<Shrunk> {
     let mut history = History::of_seed(seed, options.rot_one_in);
     let mut violation = run_history(&history, options).err()?;
     let steps_before = history.steps.len();
     history.steps.truncate(violation.step + 1);
-    // What comes out at the very end belongs to no step.
+    // A violation found by the final checks may need the full history.
     if run_history(&history, options).is_ok() {
         history = History::of_seed(seed, options.rot_one_in);
     }

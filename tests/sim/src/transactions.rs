@@ -1,8 +1,8 @@
-//! Transactions, in some histories: two transactional ids that several producers take from one another, one
-//! as clients of `transaction.version` 2 do it and one as older ones.
+//! The transaction workload, included in some histories. Several producers compete for two transactional IDs: one uses
+//! `transaction.version` 2 and the other the older protocol.
 //!
-//! Owns what is drawn of them, and the reader of committed records. Each transaction has a number, which its
-//! records name and which it commits as the offset of a group.
+//! This module generates the steps and implements the `read_committed` reader. Each transaction has a number, which it
+//! writes into its records and commits as a group offset.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -21,59 +21,59 @@ use crate::groups;
 use crate::history::{ADMIN, CONSUMERS, Command, PRODUCERS, Step, What};
 use crate::world::Shared;
 
-/// The topic that transactions write to. Nobody deletes it.
+/// The topic that transactions write to. It is never deleted.
 pub(crate) const TOPIC: u8 = groups::TOPIC + 1;
-/// Its partitions.
+/// The partition count of the transactional topic.
 pub(crate) const PARTITIONS: u8 = 3;
-/// How many transactional ids there are; the first is of `transaction.version` 2.
+/// The number of transactional IDs. The first uses `transaction.version` 2.
 pub(crate) const IDS: u8 = 2;
-/// One history in so many has transactions.
+/// One in this many histories has transactions.
 const ONE_IN: u64 = 4;
-/// A transaction that is open for longer is aborted.
+/// The transaction timeout.
 pub(crate) const TIMEOUT_MS: i32 = 300;
-/// How long the checker waits until none is open any more.
+/// The time limit for the checker to wait for open transactions to finish.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// What a producer does with a transactional id, or a reader.
+/// An action of a transactional producer or a `read_committed` reader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Act {
-    /// Takes the id: whoever had it is fenced.
+    /// Initializes the transactional ID, fencing its previous owner.
     Take,
-    /// Writes a record to that partition, modulo their number.
+    /// Writes a record to this partition, modulo the partition count, and waits for the response.
     Write(u8),
-    /// The same, and does not wait for the answer before it goes on.
+    /// Writes a record without waiting for the response.
     WriteOn(u8),
     /// Commits an offset with the transaction.
     Offset,
     /// Ends the transaction.
     End {
-        /// Whether it is to commit.
+        /// Whether to commit instead of abort.
         commits: bool,
     },
-    /// Reads what is committed.
+    /// Reads all committed records.
     Read,
 }
 
-/// A step of a transaction.
+/// One step of the transaction workload.
 #[derive(Clone, Copy, Debug)]
 pub struct Transact {
-    /// Which transactional id.
+    /// The index of the transactional ID.
     pub id: u8,
-    /// What is done.
+    /// The action to perform.
     pub act: Act,
 }
 
-/// A transactional id.
+/// Returns the transactional ID with this index.
 pub(crate) fn id_of(id: u8) -> Arc<str> {
     format!("id{id}").into()
 }
 
-/// The group whose offsets are committed with its transactions.
+/// Returns the group whose offsets the transactional ID commits.
 pub(crate) fn group_of(id: u8) -> Arc<str> {
     format!("group-of-id{id}").into()
 }
 
-/// Puts steps of transactions between those that are there, in some histories.
+/// In some histories, interleaves transaction steps with `steps`.
 pub(crate) fn weave(seed: u64, steps: &mut Vec<Step>) {
     let mut choices = Choices::new(seed ^ 0x7472_616e_7361_6374);
     if !choices.one_in(ONE_IN) {
@@ -114,7 +114,7 @@ fn draw(choices: &mut Choices) -> Step {
         17..19 => Act::End { commits: false },
         _ => Act::Read,
     };
-    // Two producers, neither of them idempotent otherwise, and all readers.
+    // Any consumer may read; only the two otherwise non-idempotent producers write.
     let client = match act {
         Act::Read => PRODUCERS + choices.u8(CONSUMERS),
         _ => PRODUCERS / 2 + choices.u8(PRODUCERS / 2),
@@ -130,13 +130,14 @@ fn draw(choices: &mut Choices) -> Step {
     }
 }
 
-/// What one partition has for a reader of committed records: (transaction, record) in their order.
+/// The committed records of one partition, as (transaction, record) numbers in log order.
 struct Committed {
     records: Vec<(u64, u64)>,
     is_settled: bool,
 }
 
-/// Reads all partitions. While no client is at work it waits until no transaction is open any more.
+/// Reads the committed records of all partitions. If `waits` is set, the clients must be idle, and the read is repeated
+/// until no transaction is open.
 pub(crate) async fn read_all(broker: &Broker, world: &Rc<Shared>, waits: bool) {
     let Some(topic) = broker.image().topic(&name(TOPIC)).cloned() else {
         return;
@@ -167,7 +168,7 @@ pub(crate) async fn read_all(broker: &Broker, world: &Rc<Shared>, waits: bool) {
     world.tell(Event::TransactionsRead(Box::new(read)));
 }
 
-/// Reads a partition as a consumer of `read_committed` does. `None`: it cannot be read.
+/// Reads a partition like a `read_committed` consumer. Returns `None` if it is unreadable.
 async fn committed(broker: &Broker, world: &Shared, tp: Tp) -> Option<Committed> {
     let mut records = Vec::new();
     let mut from = 0;
@@ -204,7 +205,7 @@ async fn committed(broker: &Broker, world: &Shared, tp: Tp) -> Option<Committed>
     }
 }
 
-/// Takes the records of a batch, which name their transaction and themselves.
+/// Parses the transaction and record number from each record in a batch and appends them to `records`.
 fn take(batch: &[u8], header: &BatchHeader, records: &mut Vec<(u64, u64)>) -> Option<()> {
     let (mut workspace, limits) = (Workspace::new(), Limits::default());
     let mut stream = RecordStream::new(batch, header, &limits, &mut workspace).ok()?;
@@ -216,7 +217,7 @@ fn take(batch: &[u8], header: &BatchHeader, records: &mut Vec<(u64, u64)>) -> Op
     Some(())
 }
 
-/// The offset that transactions of an id have committed; -1 for none, `None` if nobody can say.
+/// Returns the offset committed by a transactional ID: -1 if there is none, or `None` if it cannot be fetched.
 async fn offset(broker: &Broker, id: u8) -> Option<i64> {
     let group = group_of(id);
     loop {

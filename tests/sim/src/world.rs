@@ -1,4 +1,4 @@
-//! What the tasks of a history share: the clients, the model and the properties.
+//! The state shared by all tasks of a run: the clients, the model and the properties.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -12,7 +12,7 @@ use crate::facts::Facts;
 use crate::groups::Told;
 use crate::properties::Property;
 
-/// One history's state outside of the machine.
+/// The state of one run that lives outside the simulated broker and survives its restarts.
 pub(crate) struct Shared {
     pub(crate) seed: u64,
     pub(crate) facts: RefCell<Facts>,
@@ -23,15 +23,15 @@ pub(crate) struct Shared {
     pub(crate) step: Cell<usize>,
     pub(crate) operations: Cell<u64>,
     pub(crate) next_fetch: Cell<u64>,
-    /// The number of the next record of the compacted topic.
+    /// The ID of the next record for the compacted topic.
     pub(crate) keyed_ids: Cell<u64>,
-    /// The numbers of the next transaction and of its next record.
+    /// The number of the next transaction. The next field is the number of the next transactional record.
     pub(crate) transactions: Cell<u64>,
     pub(crate) transaction_records: Cell<u64>,
-    /// What members of groups were told.
+    /// The offsets and epochs returned to group members.
     pub(crate) told: RefCell<Told>,
     pub(crate) printed: Cell<bool>,
-    /// What the broker's flags are drawn from at each start, apart from all other chance.
+    /// A separate generator for choices made at each startup, such as the broker's flags.
     pub(crate) flags: RefCell<Choices>,
 }
 
@@ -61,12 +61,12 @@ impl Shared {
         })
     }
 
-    /// Something has happened; the model hears of it after this step of the machine.
+    /// Queues an event, which is processed after the current simulator step.
     pub(crate) fn tell(&self, event: Event) {
         self.events.borrow_mut().push_back(event);
     }
 
-    /// Lets the properties and then the model see what has happened.
+    /// Passes each queued event to the properties and then applies it to the model.
     #[allow(clippy::print_stdout, reason = "a replayed history is printed")]
     pub(crate) fn check(&self, now_ns: u64) {
         loop {

@@ -1,20 +1,20 @@
-//! Some thousand histories, none of which breaks a property, and that a seed gives one history.
+//! Checks that no property is violated in 2,000 histories, and that runs are deterministic.
 
 use tailwater_sim::{Options, Stats, run};
 
-/// How many seeds are run, from 0 on.
+/// The number of seeds to run, starting at 0.
 const HISTORIES: u64 = 2000;
-/// So many of a hundred must be large enough to count.
+/// The minimum percentage of histories that must be large enough to count.
 const COUNTED_PERCENT_MIN: u64 = 95;
-/// So many must have a start that cannot tell all that is lost, and go on after it.
+/// The minimum number of histories that must continue after data loss of unknown extent.
 const DOUBTFUL_MIN: u64 = 20;
 
 fn stats(seed: u64) -> Stats {
     run(seed, &Options::default()).unwrap_or_else(|violation| panic!("{violation}"))
 }
 
-/// Of the seeds `from`, `from + step` and so on, how many count, and how many had a start that could
-/// not tell all that was lost.
+/// Runs the seeds `from`, `from + step` and so on. Returns the number of histories large enough to count and the number
+/// with data loss of unknown extent.
 fn counted(from: u64, step: usize) -> (u64, u64) {
     let seeds = (from..HISTORIES).step_by(step).map(stats);
     let is_one = |stats: Stats| (u64::from(stats.counts()), u64::from(stats.doubts > 0));
@@ -28,7 +28,7 @@ fn every_property_holds_in_some_thousand_histories() {
     let (counted, doubtful) = std::thread::scope(|scope| {
         let odd = scope.spawn(|| counted(1, 2));
         let even = counted(0, 2);
-        let odd = odd.join().expect("no property is broken");
+        let odd = odd.join().expect("no property is violated");
         (even.0 + odd.0, even.1 + odd.1)
     });
     assert!(
@@ -37,7 +37,7 @@ fn every_property_holds_in_some_thousand_histories() {
     );
     assert!(
         doubtful >= DOUBTFUL_MIN,
-        "in {doubtful} histories only could a start not tell all that was lost"
+        "only {doubtful} histories had data loss of unknown extent"
     );
 }
 

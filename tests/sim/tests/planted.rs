@@ -1,13 +1,12 @@
-//! The checks can fail: each planted bug of the broker is caught by histories that know nothing of
-//! it, within so many fresh seeds, by a property that it breaks; and the same history without the
-//! bug holds.
+//! Mutation test of the properties. Each deliberate broker bug must be detected by an expected property within a
+//! limited number of random histories, and the same history must pass without the bug.
 
 use std::sync::Mutex;
 
 use tailwater_shards::planted::Planted;
 use tailwater_sim::{History, Options, Violation, run_history};
 
-/// The bugs, and the properties that each is to be caught by.
+/// The deliberate bugs and the properties that may detect each.
 const BUGS: [(Planted, &[&str]); 33] = [
     (Planted::TimeIndexOffByOne, &["timestamps"]),
     (Planted::AckOneBeforeWrite, &["acknowledged"]),
@@ -20,7 +19,7 @@ const BUGS: [(Planted, &[&str]); 33] = [
         Planted::FetchPassesHighWatermark,
         &["durable", "watermarks"],
     ),
-    (Planted::FetchNotWoken, &["woken"]),
+    (Planted::FetchNotWoken, &["fetch_wakeup"]),
     (
         Planted::DedupWindowOffByOne,
         &["duplicates", "once_in_order"],
@@ -62,10 +61,11 @@ const BUGS: [(Planted, &[&str]); 33] = [
     (Planted::ZombieNotFenced, &["transactions"]),
 ];
 
-/// No bug is given more seeds than these.
+/// The maximum number of seeds tried per bug.
 const SEEDS_MAX: u64 = 3000;
 
-/// One bug shows in one history of a thousand: its search begins near where it has ended before.
+/// Returns the seed at which the search starts. One bug appears in only one history in a thousand, so its search starts
+/// near a known failing seed.
 fn first_seed(bug: Planted) -> u64 {
     match bug {
         Planted::CachedNotSettled => 1090,
@@ -73,7 +73,7 @@ fn first_seed(bug: Planted) -> u64 {
     }
 }
 
-/// How many seeds it took, and what did not hold.
+/// Searches for a history that detects `bug`. Returns the number of seeds tried and the violation.
 fn caught(bug: Planted, wanted: &[&str], first: u64) -> Option<(u64, Violation)> {
     let planted = Options {
         planted: Some(bug),
@@ -81,7 +81,7 @@ fn caught(bug: Planted, wanted: &[&str], first: u64) -> Option<(u64, Violation)>
     };
     (1..=SEEDS_MAX).find_map(|count| {
         let history = History::of_seed(first + count, planted.rot_one_in);
-        // Drawing a history costs little, running it much.
+        // Skip irrelevant histories: generating one is cheap, but running it is not.
         if !wanted.iter().any(|property| history.bears_on(property)) {
             return None;
         }
@@ -92,7 +92,7 @@ fn caught(bug: Planted, wanted: &[&str], first: u64) -> Option<(u64, Violation)>
     })
 }
 
-/// `PLANTED_FROM=SEED` searches from that seed on, `PLANTED=NAME` for one bug alone.
+/// Set `PLANTED_FROM=SEED` to start at another seed, or `PLANTED=NAME` to test a single bug.
 #[test]
 fn each_planted_bug_is_caught() {
     let from = std::env::var("PLANTED_FROM").ok();

@@ -1,4 +1,4 @@
-//! The broker's process, and what it weighs.
+//! The broker process under test and its resource usage.
 
 use std::error::Error;
 use std::fs;
@@ -14,20 +14,20 @@ use tailwater_kit::{Options, verified};
 use crate::scheduler::Share;
 use crate::{Failure, said};
 
-/// How long the broker may take to be rid of connections that have gone.
+/// Timeout for the broker to release connections that the clients have closed.
 const SETTLE_MAX: Duration = Duration::from_secs(30);
-/// How long it may take to tell its counters.
+/// Timeout for the broker to log its counters.
 const TELL_MAX: Duration = Duration::from_secs(10);
-/// Descriptors that may be open beyond those before: a segment more, a WAL file more.
+/// Allowed growth in open file descriptors, for new segments and WAL files.
 const FILES_MORE_MAX: usize = 16;
 
-const COUNTED: &str = "counted since the start:\n";
+const COUNTED: &str = "counters since startup:\n";
 
 fn free_address() -> io::Result<SocketAddr> {
     TcpListener::bind(("127.0.0.1", 0))?.local_addr()
 }
 
-/// The files of a certificate that nobody trusts, and of its key.
+/// Writes a self-signed certificate and its key, and returns their paths.
 fn certificate(dir: &Path) -> Result<(String, String), Box<dyn Error>> {
     let made = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()])?;
     let texts = [
@@ -41,21 +41,21 @@ fn certificate(dir: &Path) -> Result<(String, String), Box<dyn Error>> {
     Ok((chain, key))
 }
 
-/// A running broker; killed when dropped.
+/// A running broker, killed on drop.
 pub(crate) struct Broker {
     process: tailwater_kit::Broker,
     pub(crate) addr: SocketAddr,
-    /// Where it wants TLS.
+    /// Address of the TLS listener.
     pub(crate) encrypted: SocketAddr,
     log: PathBuf,
 }
 
 impl Broker {
-    /// With its data in `dir`.
+    /// Starts a broker with its data in `dir`.
     pub(crate) fn start(dir: &Path, flags: &[String]) -> Result<Self, Failure> {
         let binary = tailwater_kit::binary();
         if !binary.is_file() {
-            return Err(format!("starting the broker: no {}", binary.display()));
+            return Err(format!("starting the broker: {} not found", binary.display()));
         }
         let log = dir.join("log");
         let mut options = Options::plain(&dir.join("data"))
@@ -63,9 +63,9 @@ impl Broker {
             .flag("--disk-reserve", "64MiB")
             .log(&log, "warn,tailwater::counters=info");
         options.flags.extend_from_slice(flags);
-        let (chain, key) = certificate(dir).map_err(|error| format!("a certificate: {error}"))?;
+        let (chain, key) = certificate(dir).map_err(|error| format!("creating a certificate: {error}"))?;
         options = options.flag("--tls-cert", &chain).flag("--tls-key", &key);
-        let encrypted = free_address().map_err(said("a free port"))?;
+        let encrypted = free_address().map_err(said("finding a free port"))?;
         let process = options.start_on(&format!("PLAINTEXT://127.0.0.1:0,SSL://{encrypted}"));
         let addr = process.addr;
         Ok(Self {
@@ -76,7 +76,7 @@ impl Broker {
         })
     }
 
-    /// Resident memory now.
+    /// Returns the broker's resident memory in bytes.
     pub(crate) fn resident_bytes(&self) -> u64 {
         self.process.resident_bytes()
     }
@@ -85,7 +85,7 @@ impl Broker {
         self.process.pid().as_raw_nonzero().get().unsigned_abs()
     }
 
-    /// What the scheduler gave its shards.
+    /// Returns the kernel scheduler statistics of the shard threads.
     pub(crate) fn share(&self) -> Share {
         Share::of(self.id(), "shard-")
     }
@@ -94,7 +94,8 @@ impl Broker {
         self.process.descriptors()
     }
 
-    /// Waits until about as many files are open as before; says how many are, and what it weighs.
+    /// Waits until the number of open files is back near `files_before`, or until a timeout. Returns that number and
+    /// stores the resident memory in `resident`.
     pub(crate) fn settle(&self, files_before: usize, resident: &mut u64) -> usize {
         let began = Instant::now();
         loop {
@@ -107,12 +108,12 @@ impl Broker {
         }
     }
 
-    /// Whether so many open files are what may be left when a crowd has gone.
+    /// Returns whether `files` is an acceptable number of open files after the hostile connections have closed.
     pub(crate) fn are_given_back(files: usize, before: usize) -> bool {
         files <= before + FILES_MORE_MAX
     }
 
-    /// By which it tells its counters, for as long as it runs.
+    /// Returns a handle for reading the counters while the broker runs.
     pub(crate) fn tells(&self) -> Tells {
         Tells {
             process: self.id(),
@@ -121,28 +122,28 @@ impl Broker {
         }
     }
 
-    /// What it has counted, in one line.
+    /// Returns the broker's counters as one line.
     pub(crate) fn counters(&self) -> Result<String, Failure> {
         self.tells().counters()
     }
 
-    /// SIGTERM, and an orderly end.
+    /// Sends SIGTERM and checks that the broker exits successfully and has logged no error or panic.
     pub(crate) fn stop(self) -> Result<(), Failure> {
         let (status, _) = self.process.stop();
-        let text = fs::read_to_string(&self.log).map_err(said("its log"))?;
+        let text = fs::read_to_string(&self.log).map_err(said("reading the broker log"))?;
         let loud: Vec<&str> = text
             .lines()
             .filter(|line| line.contains("panicked") || line.contains("ERROR"))
             .collect();
         match (status.success(), loud.first()) {
             (true, None) => Ok(()),
-            (true, Some(line)) => Err(format!("it logged: {line}")),
-            (false, _) => Err(format!("it stopped with {status}")),
+            (true, Some(line)) => Err(format!("the broker logged an error: {line}")),
+            (false, _) => Err(format!("the broker exited with {status}")),
         }
     }
 }
 
-/// Has a broker tell its counters. Used only while it runs.
+/// A handle that makes the broker log its counters with SIGUSR1. Valid only while the broker runs.
 #[derive(Clone)]
 pub(crate) struct Tells {
     process: u32,
@@ -155,30 +156,30 @@ impl Tells {
         self.process
     }
 
-    /// What it has counted, in one line.
+    /// Returns the broker's counters as one line.
     pub(crate) fn counters(&self) -> Result<String, Failure> {
-        let text = || fs::read_to_string(&self.log).map_err(said("its log"));
+        let text = || fs::read_to_string(&self.log).map_err(said("reading the broker log"));
         let before = text()?.matches(COUNTED).count();
         kill_process(self.pid, Signal::USR1).map_err(|error| format!("SIGUSR1: {error}"))?;
         let began = Instant::now();
         while began.elapsed() < TELL_MAX {
             let text = text()?;
             if text.matches(COUNTED).count() > before
-                && let Some((_, told)) = text.rsplit_once(COUNTED)
+                && let Some((_, output)) = text.rsplit_once(COUNTED)
             {
-                let lines: Vec<&str> = told.lines().collect();
+                let lines: Vec<&str> = output.lines().collect();
                 return Ok(lines.join(", "));
             }
             std::thread::park_timeout(Duration::from_millis(20));
         }
-        Err("it does not tell its counters".to_owned())
+        Err("the broker did not log its counters after SIGUSR1".to_owned())
     }
 }
 
-/// `tailwater verify` finds nothing wrong.
+/// Checks that `tailwater verify` succeeds.
 pub(crate) fn verify(dir: &Path) -> Result<(), Failure> {
     match verified(&dir.join("data")) {
         (status, _) if status.success() => Ok(()),
-        (_, told) => Err(format!("verify: {told}")),
+        (_, output) => Err(format!("verify: {output}")),
     }
 }

@@ -1,5 +1,5 @@
-//! The hostile crowd: one thread for each kind, which looks after all connections of its kind in
-//! turn and never waits for one.
+//! The hostile load: one thread per behavior, which services all connections of that behavior round-robin without
+//! blocking.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpStream};
@@ -14,42 +14,41 @@ use rustix::thread::gettid;
 
 use crate::kinds::{KINDS, Kind, Member};
 
-/// Between two rounds over a kind's connections.
+/// Interval between rounds over a behavior's connections.
 const ROUND: Duration = Duration::from_millis(20);
-/// Connections that a kind opens in one round, so that the crowd's own work leaves the client that
-/// behaves some of the processor.
+/// Connections that each behavior opens per round. The limit leaves CPU time for the well-behaved client.
 const OPENED_PER_ROUND: usize = 40;
-/// Local addresses of a kind, so that no limit for each address is met.
+/// Source addresses per behavior, to stay below the per-address connection limit.
 const ADDRESSES: usize = 50;
 
-/// What one kind has done.
+/// Connection statistics of one behavior.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Counted {
-    /// Connections that were made.
+    /// Connections opened.
     pub(crate) opened: u64,
-    /// Connections that the broker closed.
+    /// Connections closed by the broker.
     pub(crate) closed: u64,
     pub(crate) sent_bytes: u64,
     pub(crate) received_bytes: u64,
-    /// Most connections at a time.
+    /// Peak number of concurrent connections.
     pub(crate) most: usize,
 }
 
-/// Where the broker takes connections.
+/// The broker's plaintext and TLS listener addresses.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Doors {
     pub(crate) plain: SocketAddr,
     pub(crate) encrypted: SocketAddr,
 }
 
-/// The running crowd.
+/// The running hostile load.
 pub(crate) struct Crowd {
     stop: Arc<AtomicBool>,
     kinds: Vec<(&'static str, JoinHandle<Counted>)>,
 }
 
 impl Crowd {
-    /// So many connections at a time, divided among all kinds whose names hold `only`.
+    /// Starts `connections` concurrent connections, divided among the behaviors whose name contains `only`.
     pub(crate) fn start(doors: Doors, connections: usize, only: &str, nice: i32) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let chosen = || KINDS.iter().filter(|kind| kind.name.contains(only));
@@ -57,7 +56,7 @@ impl Crowd {
         let start = |(index, kind): (usize, &'static Kind)| {
             let stop = Arc::clone(&stop);
             let run = move || {
-                // Of this thread alone, as Linux has it. Refused, the run goes on as it is.
+                // On Linux this affects only the calling thread. If it fails, the test continues at normal priority.
                 let _ = setpriority_process(Some(gettid()), nice);
                 let door = if kind.encrypted {
                     doors.encrypted
@@ -72,7 +71,7 @@ impl Crowd {
         Self { stop, kinds }
     }
 
-    /// Everybody leaves; what each kind has done.
+    /// Closes all connections and returns the statistics of each behavior.
     pub(crate) fn stop(self) -> Vec<(&'static str, Counted)> {
         self.stop.store(true, Ordering::Relaxed);
         let join = |(name, thread): (&'static str, JoinHandle<Counted>)| {
@@ -82,7 +81,7 @@ impl Crowd {
     }
 }
 
-/// The connections of one kind.
+/// The connections of one behavior.
 struct Kindred {
     kind: &'static Kind,
     index: usize,
@@ -138,8 +137,8 @@ impl Kindred {
     }
 }
 
-/// A connection, under way at least, from one of the kind's addresses. It ends by a reset, so
-/// that floods leave no ports in TIME_WAIT.
+/// Starts a non-blocking connect from one of the behavior's source addresses. Closing the socket sends a reset, so that
+/// floods leave no ports in TIME_WAIT.
 fn connect(broker: SocketAddr, kind: usize, number: u64) -> io::Result<TcpStream> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let tcp = Some(ipproto::TCP);

@@ -1,5 +1,5 @@
-//! Requests and answers as bytes: Produce 7, Fetch 4, Metadata 1, ApiVersions 0, CreateTopics 2,
-//! InitProducerId 0.
+//! Raw requests and responses: Produce v7, Fetch v4, Metadata v1, ApiVersions v0, CreateTopics v2 and InitProducerId
+//! v0.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -9,34 +9,34 @@ use tailwater_client::Frame;
 use tailwater_kit::raw::Numbers;
 use tailwater_record::{BatchBuilder, NewRecord};
 
-/// The client that behaves writes here.
-pub(crate) const WITNESS: &str = "witness";
-/// What slow readers ask for.
+/// The topic of the well-behaved client.
+pub(crate) const WITNESS: &str = "probe";
+/// The topic that slow readers fetch.
 pub(crate) const LARGE: &str = "large";
-/// Where hostile batches go.
+/// The topic that hostile batches are sent to.
 pub(crate) const HOSTILE: &str = "hostile";
 
 pub(crate) const PARTITIONS: i32 = 2;
 
-/// Records of [`LARGE`], of so many bytes: much more than the broker's memory, so that the first of
-/// them, which slow readers ask for, lie on the disk alone.
+/// Number of records in [`LARGE`], each of `LARGE_BYTES`. The total far exceeds the broker's memory, so the first
+/// records, which slow readers fetch, must be read from disk.
 const LARGE_RECORDS: usize = 200;
 const LARGE_BYTES: usize = 900_000;
 
-/// No answer takes this long.
+/// Timeout for connects and responses.
 const ANSWER_MAX: Duration = Duration::from_secs(60);
 
-/// A request up to its body.
+/// Starts a request frame by writing its header.
 pub(crate) fn request(api: i16, version: i16) -> Frame {
     Frame::request(api, version, "soak")
 }
 
-/// The least request there is.
+/// Encodes an ApiVersions request, the smallest valid request.
 pub(crate) fn api_versions() -> Vec<u8> {
     request(18, 0).end()
 }
 
-/// All topics.
+/// Encodes a Metadata request for all topics.
 pub(crate) fn metadata() -> Vec<u8> {
     request(3, 1).i32(-1).end()
 }
@@ -47,7 +47,7 @@ pub(crate) fn produce(topic: &str, partition: i32, batch: &[u8]) -> Vec<u8> {
     frame.bytes(batch).end()
 }
 
-/// Everything from an offset on, as much as there is.
+/// Encodes a fetch from `offset` with no size limit.
 pub(crate) fn fetch(topic: &str, partition: i32, offset: i64, wait_ms: i32) -> Vec<u8> {
     let frame = request(1, 4).i32(-1).i32(wait_ms).i32(1).i32(i32::MAX);
     let frame = frame.i8(0).i32(1).text(topic).i32(1).i32(partition);
@@ -58,7 +58,7 @@ pub(crate) fn init_producer_id() -> Vec<u8> {
     request(22, 0).i16(-1).i32(60_000).end()
 }
 
-/// A batch of one record; `producer` is an id, an epoch and a sequence.
+/// Builds a batch with one record. `producer` is the producer id, epoch and sequence number.
 pub(crate) fn batch(value: &[u8], producer: Option<(i64, i16, i32)>) -> Vec<u8> {
     let mut builder = BatchBuilder::new();
     if let Some((id, epoch, sequence)) = producer {
@@ -72,7 +72,7 @@ pub(crate) fn batch(value: &[u8], producer: Option<(i64, i16, i32)>) -> Vec<u8> 
     builder.record(record).build().to_vec()
 }
 
-/// A connection whose answers are waited for.
+/// Opens a blocking connection.
 pub(crate) fn connect(addr: SocketAddr) -> io::Result<TcpStream> {
     let stream = TcpStream::connect_timeout(&addr, ANSWER_MAX)?;
     stream.set_read_timeout(Some(ANSWER_MAX))?;
@@ -81,7 +81,7 @@ pub(crate) fn connect(addr: SocketAddr) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// Sends, and reads the answer without its length and correlation id.
+/// Sends a request and returns the response without its length and correlation id.
 pub(crate) fn call(stream: &mut TcpStream, request: &[u8]) -> io::Result<Vec<u8>> {
     stream.write_all(request)?;
     let mut head = [0; 8];
@@ -94,7 +94,7 @@ pub(crate) fn call(stream: &mut TcpStream, request: &[u8]) -> io::Result<Vec<u8>
     Ok(body)
 }
 
-/// What is left of an answer.
+/// A cursor over the unread bytes of a response.
 pub(crate) struct Answer<'a>(pub(crate) &'a [u8]);
 
 impl<'a> Answer<'a> {
@@ -102,7 +102,7 @@ impl<'a> Answer<'a> {
         let (taken, rest) = self
             .0
             .split_at_checked(count)
-            .ok_or_else(|| io::Error::other("an answer that ends too soon"))?;
+            .ok_or_else(|| io::Error::other("truncated response"))?;
         self.0 = rest;
         Ok(taken)
     }
@@ -133,7 +133,7 @@ impl<'a> Answer<'a> {
     }
 }
 
-/// The offset that a batch was given.
+/// Returns the base offset in a Produce response.
 pub(crate) fn produced(answer: &[u8]) -> io::Result<i64> {
     let mut answer = Answer(answer);
     answer.i32()?;
@@ -145,7 +145,7 @@ pub(crate) fn produced(answer: &[u8]) -> io::Result<i64> {
     }
 }
 
-/// The records of the one partition.
+/// Returns the records of the only partition in a Fetch response.
 pub(crate) fn fetched(answer: &[u8]) -> io::Result<&[u8]> {
     let mut answer = Answer(answer);
     answer.take(8)?;
@@ -173,7 +173,7 @@ pub(crate) fn create_topics(addr: SocketAddr) -> io::Result<()> {
     for _ in topics {
         answer.text()?;
         match answer.i16()? {
-            // No message.
+            // Skip the null error message.
             0 => drop(answer.i16()?),
             code => return Err(io::Error::other(format!("error {code}"))),
         }
@@ -181,7 +181,7 @@ pub(crate) fn create_topics(addr: SocketAddr) -> io::Result<()> {
     Ok(())
 }
 
-/// Fills [`LARGE`] with bytes that do not compress.
+/// Fills [`LARGE`] with incompressible records.
 pub(crate) fn fill(addr: SocketAddr) -> io::Result<()> {
     let mut stream = connect(addr)?;
     let mut numbers = Numbers(0x7a11);

@@ -1,4 +1,4 @@
-//! The kinds of hostile connections, and what one of each does in its turn.
+//! The behaviors of hostile connections.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -9,23 +9,23 @@ use tailwater_kit::raw::Numbers;
 
 use crate::frames::{self, HOSTILE, LARGE};
 
-/// How a kind of connection behaves.
+/// One kind of hostile behavior.
 pub(crate) struct Kind {
     pub(crate) name: &'static str,
-    /// Whether it comes to the door that wants TLS.
+    /// Whether the connection goes to the TLS listener.
     pub(crate) encrypted: bool,
-    /// What the connection of that number has to send, once or again and again.
+    /// Returns the bytes that the connection with the given number sends, once or repeatedly.
     pub(crate) script: fn(u64) -> Vec<u8>,
-    /// Its turn. An error is the end of the connection, by the broker.
+    /// Performs one step. An error means that the broker closed the connection.
     pub(crate) act: fn(&mut Member) -> io::Result<Acted>,
 }
 
-/// What came of a turn.
+/// The result of one step.
 #[derive(Debug, Default)]
 pub(crate) struct Acted {
     pub(crate) sent: usize,
     pub(crate) received: usize,
-    /// It goes by itself.
+    /// Whether the client now closes the connection.
     pub(crate) leaves: bool,
 }
 
@@ -50,7 +50,7 @@ impl Member {
         }
     }
 
-    /// Sends of the script what the socket takes, at most `most` bytes.
+    /// Sends up to `most` bytes of the script, as far as the socket accepts them.
     fn send(&mut self, most: usize) -> io::Result<usize> {
         let end = self.script.len().min(self.at.saturating_add(most));
         if self.at == end {
@@ -61,7 +61,7 @@ impl Member {
         Ok(sent)
     }
 
-    /// As [`Member::send`], from the start again at the end.
+    /// Sends like [`Member::send`], but restarts the script when it ends.
     fn send_again(&mut self, most: usize) -> io::Result<usize> {
         if self.at == self.script.len() {
             self.at = 0;
@@ -69,7 +69,7 @@ impl Member {
         self.send(most)
     }
 
-    /// Reads at most `most` bytes; an error at the end of the stream.
+    /// Reads up to `most` bytes. Fails at end of stream.
     fn read(&mut self, most: usize) -> io::Result<usize> {
         let mut bytes = [0; 16 * 1024];
         let most = most.min(bytes.len());
@@ -80,7 +80,7 @@ impl Member {
         }
     }
 
-    /// Whether the broker has closed it: nothing is read.
+    /// Fails if the broker has closed the connection. Consumes no data.
     fn is_there(&self) -> io::Result<()> {
         match none_if_full(self.stream.peek(&mut [0]))? {
             Some(0) => Err(io::ErrorKind::UnexpectedEof.into()),
@@ -89,7 +89,7 @@ impl Member {
     }
 }
 
-/// `None` where nothing moves: full, empty, or not connected yet.
+/// Maps "would block" and "not connected yet" to `None`.
 fn none_if_full(moved: io::Result<usize>) -> io::Result<Option<usize>> {
     match moved {
         Ok(count) => Ok(Some(count)),
@@ -100,20 +100,20 @@ fn none_if_full(moved: io::Result<usize>) -> io::Result<Option<usize>> {
     }
 }
 
-/// How a client begins to speak TLS.
+/// A TLS ClientHello.
 static HELLO: LazyLock<Vec<u8>> = LazyLock::new(|| {
-    let config = ClientTls::default().load().expect("it needs no file");
-    let name = "localhost".try_into().expect("a name");
-    let mut client = rustls::ClientConnection::new(config, name).expect("it fits");
+    let config = ClientTls::default().load().expect("the default TLS config loads");
+    let name = "localhost".try_into().expect("a valid server name");
+    let mut client = rustls::ClientConnection::new(config, name).expect("a valid TLS config");
     let mut hello = Vec::new();
-    client.write_tls(&mut hello).expect("into memory");
+    client.write_tls(&mut hello).expect("writing to a Vec cannot fail");
     hello
 });
 
-/// All of them.
+/// All hostile behaviors.
 pub(crate) const KINDS: &[Kind] = &[
     Kind {
-        name: "slow readers, a byte a turn",
+        name: "slow readers, one byte at a time",
         encrypted: false,
         script: |number| large_fetches(number, 4),
         act: |member| {
@@ -131,7 +131,7 @@ pub(crate) const KINDS: &[Kind] = &[
         },
     },
     Kind {
-        name: "metadata of all, never reading",
+        name: "metadata for all topics, never reading",
         encrypted: false,
         script: |_| frames::metadata().repeat(200),
         act: |member| {
@@ -140,7 +140,7 @@ pub(crate) const KINDS: &[Kind] = &[
         },
     },
     Kind {
-        name: "slow writers, a byte a turn",
+        name: "slow writers, one byte at a time",
         encrypted: false,
         script: |_| frames::produce(HOSTILE, 0, &frames::batch(&[1; 20_000], None)),
         act: |member| Ok(acted(member.send_again(1)?, member.read(64)?)),
@@ -152,13 +152,13 @@ pub(crate) const KINDS: &[Kind] = &[
         act: |member| Ok(acted(member.send(3)?, member.read(64)?)),
     },
     Kind {
-        name: "giant frames, cut short",
+        name: "giant frames, truncated",
         encrypted: false,
         script: giant,
         act: |member| Ok(acted(member.send(usize::MAX)?, member.read(64)?)),
     },
     Kind {
-        name: "tiny frames by the thousand",
+        name: "flood of tiny frames",
         encrypted: false,
         script: |_| frames::api_versions().repeat(1000),
         act: |member| {
@@ -188,13 +188,13 @@ pub(crate) const KINDS: &[Kind] = &[
         },
     },
     Kind {
-        name: "half handshakes at the TLS door, a byte a turn",
+        name: "partial TLS handshakes, one byte at a time",
         encrypted: true,
         script: |_| HELLO[..HELLO.len() / 2].to_vec(),
         act: |member| Ok(acted(member.send(1)?, member.read(64)?)),
     },
     Kind {
-        name: "flood of handshakes, none of them ended",
+        name: "flood of unfinished TLS handshakes",
         encrypted: true,
         script: |_| HELLO.clone(),
         act: |member| {
@@ -207,7 +207,7 @@ pub(crate) const KINDS: &[Kind] = &[
         },
     },
     Kind {
-        name: "no TLS at the TLS door",
+        name: "plaintext on the TLS listener",
         encrypted: true,
         script: |_| frames::api_versions().repeat(10),
         act: |member| Ok(acted(member.send_again(usize::MAX)?, member.read(64)?)),
@@ -242,7 +242,7 @@ fn large_fetches(number: u64, count: u64) -> Vec<u8> {
     (0..count).flat_map(fetch).collect()
 }
 
-/// A length that no request has, or one that is allowed and little of it.
+/// Builds a frame with an invalid length prefix, or with a large valid one and only the start of the body.
 fn giant(number: u64) -> Vec<u8> {
     let lengths = [100 << 20, i32::MAX, -1, 10 << 20, 1 << 20];
     let length = lengths[usize::try_from(number % 5).unwrap_or(0)];
@@ -250,7 +250,7 @@ fn giant(number: u64) -> Vec<u8> {
     [&length.to_be_bytes()[..], &vec![0; sent]].concat()
 }
 
-/// Batches with a wrong checksum, of a wrong magic, cut short.
+/// Builds a produce request whose batch has a wrong checksum or magic byte, or is truncated.
 fn garbage(number: u64) -> Vec<u8> {
     let mut batch = frames::batch(&[3; 1000], None);
     match number % 3 {

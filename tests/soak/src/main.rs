@@ -1,9 +1,9 @@
-//! The built broker among hostile connections: a client that behaves measures what it waits for,
-//! alone and then beside the crowd; nothing acknowledged may be lost or out of order, and the
-//! broker's memory keeps to its bound. Judged is also how much longer the client waits than a synced
-//! write takes at that time, as docs/guarantees.md promises.
+//! Soak test of the broker binary. A well-behaved client measures its latency, first alone and then while hostile
+//! connections load the broker. No acknowledged record may be lost or reordered, and the broker's memory must stay
+//! within its limit. The client's latency is also checked against a concurrent fsync baseline, as docs/guarantees.md
+//! specifies.
 //!
-//! `tests/soak/run` builds what this needs and calls it.
+//! `tests/soak/run` builds the prerequisites and runs this program.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -40,35 +40,34 @@ use report::{Judged, Phase};
 use stall::Watch;
 use witness::Witness;
 
-/// Hostile connections for the built broker.
+/// Soak-test the broker with hostile connections.
 #[derive(Parser)]
 struct Cli {
-    /// How long the client is alone, and how long it is beside the crowd.
+    /// Duration of each phase (without and with hostile load), in seconds.
     #[arg(long, default_value_t = 30)]
     seconds: u64,
-    /// Hostile connections at a time, of all kinds together.
+    /// Total number of concurrent hostile connections.
     #[arg(long, default_value_t = 2000)]
     connections: usize,
     /// The broker's `--memory`, in MiB.
     #[arg(long, default_value_t = 128)]
     memory: u64,
-    /// The broker's `--latency-target`; empty: none, and reads of old data for the crowd hold up
-    /// every sync.
+    /// The broker's `--latency-target`. Empty disables it; the hostile connections' cold reads then delay every fsync.
     #[arg(long, default_value = "5ms")]
     latency_target: String,
-    /// Only kinds whose names hold this, to see what each does.
+    /// Run only the hostile behaviors whose name contains this text.
     #[arg(long, default_value = "")]
     only: String,
-    /// Two shards, the client and the crowd share all processors, where else the broker has half of
-    /// them for itself. What the client waits for is then told, not judged, up to ten seconds.
+    /// Run two shards, the client and the hostile load on all CPUs, instead of reserving half of the CPUs for the
+    /// broker. Latency is then reported, but fails the test only above ten seconds.
     #[arg(long)]
     same_processors: bool,
-    /// Where the data goes.
+    /// Parent directory for the broker's data.
     #[arg(long)]
     dir: Option<PathBuf>,
 }
 
-/// What went wrong, in a sentence.
+/// An error message.
 type Failure = String;
 
 fn main() -> ExitCode {
@@ -92,7 +91,7 @@ fn said(what: &'static str) -> impl Fn(io::Error) -> Failure {
     move |error| format!("{what}: {error}")
 }
 
-/// A shard on each of the broker's own processors, or two on those that all share.
+/// Returns the broker's flags: one shard per reserved CPU, or two shards if all CPUs are shared.
 fn flags(cli: &Cli, processors: Option<&Processors>) -> Vec<String> {
     let mut flags = match processors {
         Some(processors) => processors.shards().to_vec(),
@@ -108,7 +107,7 @@ fn flags(cli: &Cli, processors: Option<&Processors>) -> Vec<String> {
 fn run(cli: &Cli) -> Result<(), Failure> {
     raise_open_files();
     let parent = cli.dir.clone().unwrap_or_else(std::env::temp_dir);
-    let scratch = tempfile::tempdir_in(parent).map_err(said("a scratch directory"))?;
+    let scratch = tempfile::tempdir_in(parent).map_err(said("creating a scratch directory"))?;
     let processors = match cli.same_processors {
         true => None,
         false => Some(Processors::divide()?),
@@ -145,7 +144,7 @@ fn run(cli: &Cli) -> Result<(), Failure> {
     report::print_times(&alone, &beside);
     report::print_processor(&alone, &beside);
     report::print_memory(at_start, &alone, &beside, back);
-    println!("\ncounted by the broker: {}", broker.counters()?);
+    println!("\nbroker counters: {}", broker.counters()?);
     let heard = heard?;
     broker.stop()?;
     broker::verify(scratch.path())?;
@@ -163,7 +162,7 @@ fn run(cli: &Cli) -> Result<(), Failure> {
     };
     judged.judge()?;
     println!(
-        "\n{} records acknowledged to the client that behaves, all read back once and in order",
+        "\n{} records acknowledged to the well-behaved client, all read back once and in order",
         heard.acknowledged
     );
     Ok(())
@@ -172,6 +171,6 @@ fn run(cli: &Cli) -> Result<(), Failure> {
 fn raise_open_files() {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
-    // Without it fewer connections come about, and the table says so.
+    // If this fails, fewer connections are opened, which the report shows.
     let _ = setrlimit(Resource::Nofile, limit);
 }

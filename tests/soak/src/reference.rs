@@ -1,8 +1,8 @@
-//! What the machine gives at that time: how long the least waits that an acknowledged record can be,
-//! a round trip to a thread that writes a block and syncs it, and does nothing else.
+//! A baseline for the lowest possible durable produce latency on this machine: a round trip to a thread that only
+//! writes and fsyncs one block.
 //!
-//! Others have the processors and the disk too, and a virtual machine that works hard is stopped
-//! for tens of milliseconds. That is no broker's doing, so a client's times are judged beside these.
+//! Other processes share the CPUs and the disk, and a busy virtual machine can be paused for tens of milliseconds. The
+//! broker is not responsible for that, so the client's latency is checked relative to this baseline.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -17,13 +17,13 @@ use std::time::{Duration, Instant};
 use crate::times::Times;
 use crate::{Failure, lock, said};
 
-/// Between two round trips: few, as they take of the disk what the broker would have.
+/// Interval between round trips. The rate is low, because they compete with the broker for the disk.
 const INTERVAL: Duration = Duration::from_millis(8);
 const BLOCK_BYTES: usize = 4096;
-/// Written over and over, so that a sync has no changes of the file's size to keep.
+/// Number of blocks in the file. They are overwritten in place, so that an fsync never has to persist a size change.
 const BLOCKS: u64 = 256;
 
-/// The two running threads.
+/// The baseline's client and server threads.
 pub(crate) struct Reference {
     stop: Arc<AtomicBool>,
     times: Arc<Mutex<Times>>,
@@ -32,18 +32,18 @@ pub(crate) struct Reference {
 }
 
 impl Reference {
-    /// Its file lies in `dir`, beside the broker's.
+    /// Starts the baseline, with its file in `dir` next to the broker's data.
     pub(crate) fn start(dir: &Path) -> Result<Self, Failure> {
-        let file = File::create(dir.join("reference")).map_err(said("a file to sync"))?;
+        let file = File::create(dir.join("reference")).map_err(said("creating the baseline file"))?;
         file.write_all_at(&vec![1; BLOCK_BYTES * BLOCKS as usize], 0)
             .and_then(|()| file.sync_all())
-            .map_err(said("a file to sync"))?;
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).map_err(said("a port"))?;
-        let addr = listener.local_addr().map_err(said("a port"))?;
-        let client = TcpStream::connect(addr).map_err(said("a connection"))?;
-        let (server, _) = listener.accept().map_err(said("a connection"))?;
+            .map_err(said("creating the baseline file"))?;
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).map_err(said("binding the baseline listener"))?;
+        let addr = listener.local_addr().map_err(said("binding the baseline listener"))?;
+        let client = TcpStream::connect(addr).map_err(said("connecting the baseline client"))?;
+        let (server, _) = listener.accept().map_err(said("connecting the baseline client"))?;
         for stream in [&client, &server] {
-            stream.set_nodelay(true).map_err(said("a connection"))?;
+            stream.set_nodelay(true).map_err(said("connecting the baseline client"))?;
         }
         let (stop, times) = (Arc::<AtomicBool>::default(), Arc::<Mutex<Times>>::default());
         let asks = Asks {
@@ -59,7 +59,7 @@ impl Reference {
         })
     }
 
-    /// What was measured since this was last called.
+    /// Returns the latencies measured since the last call.
     pub(crate) fn take(&self) -> Times {
         std::mem::take(&mut lock(&self.times))
     }
@@ -67,8 +67,8 @@ impl Reference {
     pub(crate) fn stop(self) -> Result<(), Failure> {
         self.stop.store(true, Ordering::Relaxed);
         for thread in [self.client, self.server] {
-            let ended = thread.join().map_err(|_| "the reference panicked")?;
-            ended.map_err(said("the reference"))?;
+            let ended = thread.join().map_err(|_| "a baseline thread panicked")?;
+            ended.map_err(said("running the fsync baseline"))?;
         }
         Ok(())
     }
@@ -95,7 +95,7 @@ impl Asks {
     }
 }
 
-/// Until the client has gone.
+/// Serves round trips until the client disconnects.
 fn serve(mut stream: TcpStream, file: &File) -> io::Result<()> {
     let (mut bytes, block) = ([0; 100], [2; BLOCK_BYTES]);
     for number in 0u64.. {

@@ -1,4 +1,4 @@
-//! What a run has found: its tables, and whether it passes.
+//! The result tables and pass criteria of a soak run.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -13,22 +13,21 @@ use crate::witness::{CLIENT_THREADS, Heard, Witness};
 
 const MIB: u64 = 1 << 20;
 
-/// What a connection may cost beside `--memory`, as docs/decisions/flags.md says: half a small frame, what
-/// was read ahead, a small reply, and its task.
+/// Memory allowed per connection in addition to `--memory`, as specified in docs/decisions/flags.md: half a small
+/// frame, read-ahead data, a small response and the connection's task.
 const CONNECTION_BYTES: u64 = 48 * 1024;
 
-/// The longest that the client that behaves may wait, however little of the processors the crowd leaves
-/// to it and to the broker.
+/// Maximum latency of the well-behaved client, however little CPU time the hostile load leaves to it and to the broker.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// What the client that behaves may wait for, beside twice what a synced write takes at that time:
-/// half of its records, and 99 in 100. As docs/guarantees.md says.
+/// Latency allowed at p50 and p99 in addition to twice the concurrent fsync baseline, as specified in
+/// docs/guarantees.md.
 const BESIDE_MS: [f64; 2] = [10.0, 50.0];
 
-/// Between two looks at the broker's memory.
+/// Interval between samples of the broker's memory.
 const LOOK: Duration = Duration::from_millis(50);
 
-/// One stretch of time: what the client that behaves waited for, and what the broker weighed.
+/// The measurements of one phase: the well-behaved client's latencies and the broker's peak memory.
 pub(crate) struct Phase {
     heard: Heard,
     reference: Times,
@@ -66,7 +65,7 @@ impl Phase {
 
 pub(crate) fn print_kinds(counted: &[(&'static str, Counted)]) {
     println!(
-        "\n| hostile connections | most at a time | opened | closed by the broker | KiB sent | KiB received |"
+        "\n| hostile connections | peak concurrent | opened | closed by the broker | KiB sent | KiB received |"
     );
     println!("|---|---|---|---|---|---|");
     for (name, counted) in counted {
@@ -83,7 +82,7 @@ pub(crate) fn print_kinds(counted: &[(&'static str, Counted)]) {
 }
 
 pub(crate) fn print_times(alone: &Phase, beside: &Phase) {
-    println!("\n| the client that behaves, ms | p50 | p99 | p99.9 | most | records a second |");
+    println!("\n| well-behaved client, ms | p50 | p99 | p99.9 | max | records/s |");
     println!("|---|---|---|---|---|---|");
     let row = |name: &str, times: &Times, took: Duration| {
         let [p50, p99, p999, most] = times.spread();
@@ -98,34 +97,33 @@ pub(crate) fn print_times(alone: &Phase, beside: &Phase) {
     };
     let before = row("produce, alone", &alone.heard.produce, alone.took);
     let after = row(
-        "produce, beside the crowd",
+        "produce, under load",
         &beside.heard.produce,
         beside.took,
     );
-    both("produce, beside over alone", before, after);
-    let before = row("to the consumer, alone", &alone.heard.consume, alone.took);
+    both("produce, under load / alone", before, after);
+    let before = row("end-to-end, alone", &alone.heard.consume, alone.took);
     let after = row(
-        "to the consumer, beside",
+        "end-to-end, under load",
         &beside.heard.consume,
         beside.took,
     );
-    both("to the consumer, beside over alone", before, after);
-    row("a synced write, alone", &alone.reference, alone.took);
-    row("a synced write, beside", &beside.reference, beside.took);
+    both("end-to-end, under load / alone", before, after);
+    row("fsync baseline, alone", &alone.reference, alone.took);
+    row("fsync baseline, under load", &beside.reference, beside.took);
 }
 
 pub(crate) fn print_processor(alone: &Phase, beside: &Phase) {
     println!();
-    for (when, phase) in [("alone", alone), ("beside", beside)] {
+    for (when, phase) in [("alone", alone), ("under load", beside)] {
         println!("the broker's shards, {when}: {}", phase.shards);
-        println!("the client that behaves, {when}: {}", phase.client);
+        println!("the well-behaved client, {when}: {}", phase.client);
     }
 }
 
 pub(crate) fn print_memory(at_start: u64, alone: &Phase, beside: &Phase, back: u64) {
     println!(
-        "\nresident MiB: {} at the start, {} at most alone, {} at most beside the crowd, {} when it \
-         has gone",
+        "\nresident MiB: {} at startup, peak {} alone, peak {} under load, {} after the load",
         at_start / MIB,
         alone.peak / MIB,
         beside.peak / MIB,
@@ -137,31 +135,31 @@ fn check_waits(what: &str, times: &Times) -> Result<(), Failure> {
     let [.., most] = times.spread();
     if most > WAIT_MAX.as_secs_f64() * 1e3 {
         return Err(format!(
-            "the client that behaves waited {most:.0} ms for {what}"
+            "the well-behaved client waited {most:.0} ms for {what}"
         ));
     }
     Ok(())
 }
 
-/// Whether a crowd that leaves the processors leaves the client its latency too.
+/// Checks p50 and p99 against limits derived from the fsync baseline. Applies only if the broker has its own CPUs.
 fn check_latency(what: &str, times: &Times, reference: &Times) -> Result<(), Failure> {
     let ([p50, p99, ..], [least50, least99, ..]) = (times.spread(), reference.spread());
     let judged = [
-        ("half", p50, 2.0 * least50 + BESIDE_MS[0]),
-        ("99 in 100", p99, 2.0 * least99 + BESIDE_MS[1]),
+        ("p50", p50, 2.0 * least50 + BESIDE_MS[0]),
+        ("p99", p99, 2.0 * least99 + BESIDE_MS[1]),
     ];
     for (part, waited, bound) in judged {
-        println!("{what}, {part}: {waited:.1} ms, bound {bound:.1}");
+        println!("wait for {what}, {part}: {waited:.1} ms, limit {bound:.1}");
         if waited > bound {
             return Err(format!(
-                "beside the crowd {part} waited {waited:.1} ms for {what}, bound {bound:.1}"
+                "under load, the {part} wait for {what} was {waited:.1} ms, limit {bound:.1}"
             ));
         }
     }
     Ok(())
 }
 
-/// What decides.
+/// The measurements that decide whether the run passes.
 pub(crate) struct Judged<'a> {
     pub(crate) at_start: u64,
     pub(crate) memory_bytes: u64,
@@ -181,39 +179,39 @@ impl Judged<'_> {
         let bound = budget + self.connections as u64 * CONNECTION_BYTES;
         let most = self.beside.peak.max(self.alone.peak);
         println!(
-            "\nbounds: {} MiB beside the crowd (start, --memory, {} KiB a connection), {} MiB after",
+            "\nmemory limits: {} MiB under load (startup RSS + --memory + {} KiB per connection), {} MiB after",
             bound / MIB,
             CONNECTION_BYTES / 1024,
             budget / MIB
         );
         if most > bound {
             return Err(format!(
-                "{} MiB resident, bound {}",
+                "{} MiB resident, limit {}",
                 most / MIB,
                 bound / MIB
             ));
         }
         if self.back > budget {
             let (back, budget) = (self.back / MIB, budget / MIB);
-            return Err(format!("{back} MiB when they had gone, bound {budget}"));
+            return Err(format!("{back} MiB resident after the load, limit {budget}"));
         }
         if !Broker::are_given_back(self.left_files, self.files) {
             let (left, before) = (self.left_files, self.files);
             return Err(format!(
-                "{left} files open when they had gone, {before} before"
+                "{left} files open after the load, {before} before"
             ));
         }
         for (name, counted) in self.counted {
             if counted.opened == 0 || counted.most == 0 {
-                return Err(format!("nobody came of: {name}"));
+                return Err(format!("no connection was opened for behavior: {name}"));
             }
         }
         for phase in [self.alone, self.beside] {
             if phase.heard.produce.len() == 0 || phase.heard.consume.len() == 0 {
-                return Err("the client that behaves was not served".to_owned());
+                return Err("the well-behaved client was not served".to_owned());
             }
             if phase.reference.len() == 0 {
-                return Err("no synced write was measured".to_owned());
+                return Err("the fsync baseline has no samples".to_owned());
             }
             check_waits("an acknowledgement", &phase.heard.produce)?;
             check_waits("a record", &phase.heard.consume)?;
@@ -232,15 +230,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_wait_that_is_too_long_is_told() {
+    fn one_wait_that_is_too_long_is_error() {
         let mut times = Times::default();
         for _ in 0..1000 {
             times.push(WAIT_MAX);
         }
-        assert_eq!(check_waits("an answer", &times), Ok(()));
+        assert_eq!(check_waits("a response", &times), Ok(()));
         times.push(WAIT_MAX + Duration::from_millis(1));
-        let told = check_waits("an answer", &times);
-        assert!(told.is_err_and(|told| told.contains("10001 ms for an answer")));
+        let error = check_waits("a response", &times);
+        assert!(error.is_err_and(|error| error.contains("10001 ms for a response")));
     }
 
     #[test]
@@ -254,12 +252,12 @@ mod tests {
         };
         let all = |ms| of(&[ms; 100]);
         let few = |ms| of(&[[1; 98].as_slice(), &[ms; 2]].concat());
-        let judged = |times, reference| check_latency("an answer", &times, &reference);
+        let judged = |times, reference| check_latency("a response", &times, &reference);
         assert_eq!(judged(all(12), all(1)), Ok(()));
-        assert!(judged(all(13), all(1)).is_err_and(|told| told.contains("half waited 13.0 ms")));
+        assert!(judged(all(13), all(1)).is_err_and(|error| error.contains("p50 wait for a response was 13.0 ms")));
         assert_eq!(judged(all(13), all(2)), Ok(()));
         assert_eq!(judged(few(52), all(1)), Ok(()));
-        assert!(judged(few(53), all(1)).is_err_and(|told| told.contains("99 in 100")));
+        assert!(judged(few(53), all(1)).is_err_and(|error| error.contains("p99")));
         assert_eq!(judged(few(110), few(30)), Ok(()));
     }
 }

@@ -1,10 +1,9 @@
-//! What the machine's scheduler did: for how long threads had a processor, and for how long they
-//! were ready and waited for one. So what a crowd on the same processors takes from the broker and
-//! from the client is told from what the broker makes them wait.
+//! Kernel scheduler statistics: how long threads ran, and how long they were runnable but waiting for a CPU. They
+//! separate CPU contention with the hostile load from delays caused by the broker.
 
 use std::fs;
 
-/// Of some threads together, since they began.
+/// Cumulative scheduler statistics of a set of threads.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Share {
     ran_ns: u64,
@@ -13,13 +12,13 @@ pub(crate) struct Share {
 }
 
 impl Share {
-    /// Of those threads of the process whose names begin so.
+    /// Sums the statistics of the threads of `process` whose name starts with `names`.
     pub(crate) fn of(process: u32, names: &str) -> Self {
         let mut sum = Self::default();
         let threads = fs::read_dir(format!("/proc/{process}/task"));
         for thread in threads.into_iter().flatten().flatten() {
             let read = |what: &str| fs::read_to_string(thread.path().join(what));
-            // One that ends meanwhile is left out.
+            // Skip threads that have exited in the meantime.
             let (Ok(name), Ok(stat)) = (read("comm"), read("schedstat")) else {
                 continue;
             };
@@ -34,7 +33,7 @@ impl Share {
         sum
     }
 
-    /// Since then.
+    /// Returns the difference from the earlier sample `then`.
     pub(crate) fn since(self, then: Self) -> Self {
         Self {
             ran_ns: self.ran_ns.saturating_sub(then.ran_ns),
@@ -50,7 +49,7 @@ impl std::fmt::Display for Share {
         let each = ms(self.waited_ns) / (self.turns.max(1) as f64);
         write!(
             f,
-            "ran {:.0} ms, ready and waiting {:.0} ms, {each:.3} ms a turn",
+            "ran {:.0} ms, waited {:.0} ms for a CPU, {each:.3} ms per time slice",
             ms(self.ran_ns),
             ms(self.waited_ns)
         )

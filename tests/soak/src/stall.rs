@@ -1,6 +1,6 @@
-//! What is looked at when the client that behaves waits too long for an answer: whether its request
-//! lies unread, whether the answer lies unsent, what the broker has counted and whether its shards
-//! work. Told at once, for when the run has failed it is too late to look.
+//! Prints diagnostics when the well-behaved client waits too long for a response: the socket queues (an unread request
+//! or an unsent response), the broker's counters and its shards' CPU use. They are printed immediately, because that
+//! state is gone by the time the run fails.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -13,14 +13,14 @@ use crate::broker::Tells;
 use crate::lock;
 use crate::scheduler::Share;
 
-/// No answer for so long is told.
+/// Wait time after which a stall is reported.
 const STALL: Duration = Duration::from_secs(10);
-/// Between two looks.
+/// Interval between checks.
 const LOOK: Duration = Duration::from_millis(500);
-/// Stalls that are told, so that a broken run does not fill the screen.
+/// Maximum number of stall reports, so that a broken run does not flood the output.
 const TOLD_MAX: usize = 4;
 
-/// A connection of the client that behaves, and since when it waits for an answer.
+/// One connection of the well-behaved client, with the start time of its pending request.
 pub(crate) struct Waits {
     name: String,
     local: SocketAddr,
@@ -36,7 +36,7 @@ impl Waits {
         })
     }
 
-    /// Runs a call; meanwhile its connection waits.
+    /// Runs `call` and marks the connection as waiting meanwhile.
     pub(crate) fn during<T>(&self, call: impl FnOnce() -> T) -> T {
         self.set(Some(Instant::now()));
         let done = call();
@@ -48,13 +48,13 @@ impl Waits {
         *lock(&self.since) = since;
     }
 
-    /// Since when it waits.
+    /// Returns when the pending request started, if there is one.
     pub(crate) fn since(&self) -> Option<Instant> {
         *lock(&self.since)
     }
 }
 
-/// Looks at all connections until it is dropped.
+/// A thread that checks all connections for stalls until it is dropped.
 pub(crate) struct Watch {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
@@ -65,13 +65,13 @@ impl Watch {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
         let thread = thread::spawn(move || {
-            // Each stall once: by when it began.
-            let mut told: Vec<(usize, Instant)> = Vec::new();
-            while !stopped.load(Ordering::Relaxed) && told.len() < TOLD_MAX {
+            // Report each stall once, identified by its connection and start time.
+            let mut reported: Vec<(usize, Instant)> = Vec::new();
+            while !stopped.load(Ordering::Relaxed) && reported.len() < TOLD_MAX {
                 for (index, waits) in all.iter().enumerate() {
                     let Some(since) = waits.since() else { continue };
-                    if since.elapsed() >= STALL && !told.contains(&(index, since)) {
-                        told.push((index, since));
+                    if since.elapsed() >= STALL && !reported.contains(&(index, since)) {
+                        reported.push((index, since));
                         tell(&tells, waits, since);
                     }
                 }
@@ -101,22 +101,23 @@ fn tell(tells: &Tells, waits: &Waits, since: Instant) {
     thread::sleep(Duration::from_secs(1));
     let ran = shards().since(before);
     println!(
-        "\nNO ANSWER for {:.0} s: {} at {}",
+        "\nNO RESPONSE for {:.0} s: {} at {}",
         since.elapsed().as_secs_f64(),
         waits.name,
         waits.local
     );
-    println!("the broker's shards in a second of it: {ran}");
+    println!("the broker's shards during one second of the stall: {ran}");
     let sockets = fs::read_to_string("/proc/net/tcp").unwrap_or_default();
     for socket in queues(&sockets, waits.local.port()) {
         println!("{socket}");
     }
     let counters = tells.counters().unwrap_or_else(|failure| failure);
-    println!("counted by the broker: {counters}");
-    println!("it is still waited for: {}", waits.since() == Some(since));
+    println!("broker counters: {counters}");
+    println!("still waiting: {}", waits.since() == Some(since));
 }
 
-/// Both ends of the connection of a client's port, as `/proc/net/tcp` lists them.
+/// Describes the socket queues at both ends of the connection with client port `port`, from the contents of
+/// `/proc/net/tcp`.
 fn queues(listed: &str, port: u16) -> Vec<String> {
     let port_of = |address: &str| {
         let (_, port) = address.split_once(':')?;
@@ -136,7 +137,7 @@ fn queues(listed: &str, port: u16) -> Vec<String> {
         let (unsent, unread) = (bytes(unsent)?, bytes(unread)?);
         let state = if state == "01" { "established" } else { state };
         Some(format!(
-            "{end}: {state}, {unsent} bytes not taken by the other, {unread} bytes not read"
+            "{end}: {state}, {unsent} bytes in the send queue, {unread} bytes in the receive queue"
         ))
     };
     listed.lines().filter_map(line).collect()
@@ -158,8 +159,8 @@ mod tests {
         assert_eq!(
             queues(listed, 0xa001),
             [
-                "the broker's end: established, 0 bytes not taken by the other, 180 bytes not read",
-                "the client's end: established, 16 bytes not taken by the other, 0 bytes not read",
+                "the broker's end: established, 0 bytes in the send queue, 180 bytes in the receive queue",
+                "the client's end: established, 16 bytes in the send queue, 0 bytes in the receive queue",
             ]
         );
     }

@@ -1,8 +1,8 @@
-//! Many durations, and what is said of them.
+//! Latency samples and their percentiles.
 
 use std::time::Duration;
 
-/// Durations of one kind.
+/// A list of latency samples.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Times(Vec<Duration>);
 
@@ -15,7 +15,7 @@ impl Times {
         self.0.len()
     }
 
-    /// The time that this part of them does not exceed, in milliseconds.
+    /// Returns the value at quantile `part`, in milliseconds.
     fn ms(sorted: &[Duration], part: f64) -> f64 {
         let at = (sorted.len() as f64 * part) as usize;
         let at = at.min(sorted.len().saturating_sub(1));
@@ -24,7 +24,7 @@ impl Times {
             .map_or(f64::NAN, |took| took.as_secs_f64() * 1e3)
     }
 
-    /// p50, p99, p99.9 and the longest, in milliseconds.
+    /// Returns p50, p99, p99.9 and the maximum, in milliseconds.
     pub(crate) fn spread(&self) -> [f64; 4] {
         let mut sorted = self.0.clone();
         sorted.sort_unstable();

@@ -1,10 +1,8 @@
-//! The client that behaves: an idempotent producer at acks=all and a consumer on the tail, for
-//! each partition a pair of its own.
+//! The well-behaved client: one idempotent acks=all producer and one tail consumer per partition.
 //!
-//! A producer sends one record after the other, a few hundred a second, and measures how long each
-//! waits for its acknowledgement; the consumer measures how long after its sending a record was
-//! there. The consumer reads everything from the start on and checks that the records are those
-//! that were sent, in order, once, each at the offset that was acknowledged.
+//! Each producer sends one record at a time, a few hundred per second, and measures acknowledgement latency. Each
+//! consumer measures end-to-end latency. It reads from offset 0 and checks that every record appears exactly once, in
+//! order, at its acknowledged offset.
 
 use std::io;
 use std::net::{SocketAddr, TcpStream};
@@ -20,15 +18,15 @@ use crate::stall::Waits;
 use crate::times::Times;
 use crate::{Failure, lock};
 
-/// A producer sends this often, or when its last record has been acknowledged.
+/// Send interval. A producer also waits for the previous acknowledgement.
 const INTERVAL: Duration = Duration::from_millis(4);
-/// What its threads are called.
-pub(crate) const CLIENT_THREADS: &str = "behaves";
+/// Name of the client's threads.
+pub(crate) const CLIENT_THREADS: &str = "probe-client";
 const FETCH_WAIT_MS: i32 = 500;
-/// How long the consumer may need for what is left at the end.
+/// Timeout for a consumer to read the remaining records when the run finishes.
 const END_MAX: Duration = Duration::from_secs(60);
 
-/// What was measured since it was last taken.
+/// The client's measurements since they were last taken.
 #[derive(Debug, Default)]
 pub(crate) struct Heard {
     pub(crate) acknowledged: u64,
@@ -36,23 +34,23 @@ pub(crate) struct Heard {
     pub(crate) consume: Times,
 }
 
-/// What the threads share.
+/// State shared by the client's threads.
 struct Shared {
     began: Instant,
     stop: AtomicBool,
     heard: Mutex<Heard>,
-    /// Offset of each acknowledged record, by its number; of each partition.
+    /// For each partition, the acknowledged offsets, indexed by record number.
     acknowledged: [Mutex<Vec<i64>>; PARTITIONS as usize],
     total: AtomicU64,
 }
 
-/// The running client.
+/// The running well-behaved client.
 pub(crate) struct Witness {
     shared: Arc<Shared>,
     producers: Vec<JoinHandle<Result<(), Failure>>>,
     consumers: Vec<JoinHandle<Result<u64, Failure>>>,
     waits: Vec<Arc<Waits>>,
-    /// Those of the producers.
+    /// The entries of `waits` that belong to producers.
     unacknowledged: Vec<Arc<Waits>>,
 }
 
@@ -62,7 +60,7 @@ fn named<T: Send + 'static>(
     let thread = thread::Builder::new().name(CLIENT_THREADS.to_owned());
     thread
         .spawn(run)
-        .map_err(|error| format!("a thread: {error}"))
+        .map_err(|error| format!("spawning a thread: {error}"))
 }
 
 impl Witness {
@@ -78,12 +76,12 @@ impl Witness {
         let (mut waits, mut unacknowledged) = (Vec::new(), Vec::new());
         for partition in 0..PARTITIONS {
             let producer = Producer::new(addr, partition, Arc::clone(&shared))
-                .map_err(|error| format!("the producer that behaves: {error}"))?;
+                .map_err(|error| format!("starting the well-behaved producer: {error}"))?;
             waits.push(Arc::clone(&producer.waits));
             unacknowledged.push(Arc::clone(&producer.waits));
             producers.push(named(move || producer.run())?);
             let consumer = Consumer::new(addr, partition, Arc::clone(&shared))
-                .map_err(|error| format!("the consumer that behaves: {error}"))?;
+                .map_err(|error| format!("starting the well-behaved consumer: {error}"))?;
             waits.push(Arc::clone(&consumer.waits));
             consumers.push(named(move || consumer.run())?);
         }
@@ -96,12 +94,12 @@ impl Witness {
         })
     }
 
-    /// Its connections, and since when each waits for an answer.
+    /// Returns the pending-request state of each connection.
     pub(crate) fn waits(&self) -> Vec<Arc<Waits>> {
         self.waits.clone()
     }
 
-    /// What was measured since this was last called, and what producers still wait for.
+    /// Returns the measurements since the last call, including the current age of unacknowledged produce requests.
     pub(crate) fn take(&self) -> Heard {
         let mut heard = std::mem::take(&mut *lock(&self.shared.heard));
         for since in self.unacknowledged.iter().filter_map(|waits| waits.since()) {
@@ -110,7 +108,7 @@ impl Witness {
         heard
     }
 
-    /// Ends; everything acknowledged must have been read back.
+    /// Stops the client and checks that every acknowledged record was read back.
     pub(crate) fn stop(self) -> Result<Heard, Failure> {
         self.shared.stop.store(true, Ordering::Relaxed);
         for producer in self.producers {
@@ -148,7 +146,7 @@ impl Producer {
         answer.i32()?;
         let code = answer.i16()?;
         if code != 0 {
-            return Err(io::Error::other(format!("no producer id: error {code}")));
+            return Err(io::Error::other(format!("InitProducerId failed with error code {code}")));
         }
         let (id, epoch) = (answer.i64()?, answer.i16()?);
         let name = format!("the producer of partition {partition}");
@@ -186,7 +184,7 @@ impl Producer {
         Ok(())
     }
 
-    /// The record holds its number and when it was sent.
+    /// Sends a record that contains its number and send time, and returns its offset.
     fn send(&mut self, number: u32, sent: Instant) -> io::Result<i64> {
         let at = sent.duration_since(self.shared.began).as_nanos();
         let at = u64::try_from(at).unwrap_or(u64::MAX);
@@ -225,7 +223,7 @@ impl Consumer {
         })
     }
 
-    /// How many records it has read.
+    /// Consumes until the client stops and returns the number of records read.
     fn run(mut self) -> Result<u64, Failure> {
         let index = usize::try_from(self.partition).unwrap_or(0);
         let mut ends = None;
@@ -241,7 +239,7 @@ impl Consumer {
                 continue;
             }
             let sent = lock(&self.shared.acknowledged[index]).len();
-            // The producer may be in the middle of its last one.
+            // The producer's last record may still be in flight.
             let until = *ends.get_or_insert_with(|| Instant::now() + END_MAX);
             if records.is_empty() && self.next as usize == sent {
                 break;
@@ -254,9 +252,9 @@ impl Consumer {
         Ok(u64::from(self.next))
     }
 
-    /// The next numbers, each at the next offset.
+    /// Checks that the records have consecutive numbers and offsets, and records their latency.
     fn check(&mut self, records: &[u8]) -> Result<(), Failure> {
-        let broken = |what: String, next: u32| format!("where record {next} belongs: {what}");
+        let broken = |what: String, next: u32| format!("expected record {next}, got: {what}");
         for batch in batches(records) {
             let batch = batch.map_err(|error| broken(error.to_string(), self.next))?;
             let payload = &records[batch.range.start + HEADER_BYTES..batch.range.end];
@@ -280,11 +278,11 @@ impl Consumer {
         Ok(())
     }
 
-    /// Each was acknowledged at the offset that it was read at: its number.
+    /// Checks that each record was acknowledged at the offset where it was read, which equals its number.
     fn compare(&self, acknowledged: &[i64]) -> Result<(), Failure> {
         for (number, offset) in acknowledged.iter().enumerate() {
             if i64::try_from(number) != Ok(*offset) {
-                return Err(format!("record {number} was acknowledged at {offset}"));
+                return Err(format!("record {number} was acknowledged at unexpected offset {offset}"));
             }
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! The program as it is called: what cannot run is a failure that says so, never a pass.
+//! Checks that the program reports a failure, and never a pass, when it cannot run.
 #![allow(clippy::disallowed_methods)]
 
 use std::process::Command;
@@ -9,8 +9,8 @@ fn nothing_passes_without_a_broker() {
         .arg("--same-processors")
         .env("BROKER_BIN", "/nowhere/tailwater")
         .output()
-        .expect("it starts");
-    let said = String::from_utf8_lossy(&done.stdout);
-    assert_eq!(done.status.code(), Some(1), "{said}");
-    assert!(said.starts_with("FAILED: starting the broker"), "{said}");
+        .expect("the program starts");
+    let output = String::from_utf8_lossy(&done.stdout);
+    assert_eq!(done.status.code(), Some(1), "{output}");
+    assert!(output.starts_with("FAILED: starting the broker"), "{output}");
 }

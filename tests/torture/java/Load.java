@@ -11,11 +11,11 @@ import org.apache.kafka.clients.producer.ProducerRecord;
 import org.apache.kafka.common.serialization.ByteArraySerializer;
 
 /**
- * Writers with the Java client, told on standard input what to do:
- *   writer ID TOPIC PARTITIONS IDEMPOTENT CODEC IN_FLIGHT_MAX   starts one
- *   pause | resume                                all of them
- *   finish ID                                     sends no more, waits for every answer
- * Says on standard output: ack ID NUMBER PARTITION OFFSET, error ID NUMBER WHAT, done ID COUNT.
+ * Producers that use the Java client, controlled by commands on standard input:
+ *   writer ID TOPIC PARTITIONS IDEMPOTENT CODEC IN_FLIGHT_MAX   starts a producer
+ *   pause | resume                                pauses or resumes all producers
+ *   finish ID                                     stops sending and waits for all responses
+ * Prints to standard output: ack ID NUMBER PARTITION OFFSET, error ID NUMBER MESSAGE, done ID COUNT.
  */
 public final class Load {
     private static String bootstrap;
@@ -37,9 +37,9 @@ public final class Load {
         }
         bootstrap = args[0];
         seed = Long.parseUnsignedLong(args[1]);
-        var speaker = new Thread(Load::say);
-        speaker.setDaemon(true);
-        speaker.start();
+        var printer = new Thread(Load::printOutput);
+        printer.setDaemon(true);
+        printer.start();
         OUT.add("ready");
         var in = new BufferedReader(new InputStreamReader(System.in));
         for (String line = in.readLine(); line != null; line = in.readLine()) {
@@ -59,7 +59,7 @@ public final class Load {
         System.exit(0);
     }
 
-    private static void say() {
+    private static void printOutput() {
         var text = new StringBuilder();
         try {
             while (true) {
@@ -81,7 +81,7 @@ public final class Load {
         private final String topic;
         private final int partitions;
         private final int inFlightMax;
-        private final Semaphore room;
+        private final Semaphore permits;
         private final Properties config = new Properties();
         private volatile boolean finishing;
 
@@ -90,7 +90,7 @@ public final class Load {
             topic = words[2];
             partitions = Integer.parseInt(words[3]);
             inFlightMax = Integer.parseInt(words[6]);
-            room = new Semaphore(inFlightMax);
+            permits = new Semaphore(inFlightMax);
             setDaemon(true);
             config.put("bootstrap.servers", bootstrap);
             config.put("acks", "all");
@@ -115,19 +115,19 @@ public final class Load {
                         Thread.sleep(2);
                         continue;
                     }
-                    room.acquire();
+                    permits.acquire();
                     long sent = number++;
                     var record = new ProducerRecord<byte[], byte[]>(topic, (int) (sent % partitions), null, value(seed, id, sent));
-                    producer.send(record, (where, error) -> {
+                    producer.send(record, (metadata, error) -> {
                         OUT.add(error == null
-                                ? "ack " + id + " " + sent + " " + where.partition() + " " + where.offset()
+                                ? "ack " + id + " " + sent + " " + metadata.partition() + " " + metadata.offset()
                                 : "error " + id + " " + sent + " " + error);
-                        room.release();
+                        permits.release();
                     });
                 }
                 producer.flush();
-                // Each callback gives one permit back: with all permits, all answers have been told.
-                room.acquire(inFlightMax);
+                // Each callback releases one permit, so holding all permits means that every result has been reported.
+                permits.acquire(inFlightMax);
                 OUT.add("done " + id + " " + number);
             } catch (InterruptedException end) {
                 OUT.add("error " + id + " " + number + " interrupted");

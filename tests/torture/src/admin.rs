@@ -1,4 +1,4 @@
-//! The admin calls of librdkafka, each waited for.
+//! Blocking wrappers for librdkafka's admin API.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -50,7 +50,7 @@ impl Admin {
         Ok(())
     }
 
-    /// The names of all topics, sorted.
+    /// Returns the sorted names of all topics except the offsets topic.
     pub(crate) fn topics(&self) -> Result<Vec<String>, Failure> {
         let metadata = self.0.inner().fetch_metadata(None, ANSWER_MAX)?;
         let mut names: Vec<String> = metadata
@@ -64,7 +64,7 @@ impl Admin {
     }
 }
 
-/// The broker's own, made when the first client looks for a group's coordinator.
+/// The internal topic that the broker creates on the first FindCoordinator request for a group.
 const OFFSETS_TOPIC: &str = "__consumer_offsets";
 
 fn options() -> AdminOptions {
@@ -73,7 +73,7 @@ fn options() -> AdminOptions {
         .operation_timeout(Some(ANSWER_MAX))
 }
 
-/// Waits for a future on this thread.
+/// Blocks the current thread on a future.
 fn wait<F: Future>(future: F) -> F::Output {
     struct Unpark(Thread);
     impl Wake for Unpark {

@@ -1,5 +1,4 @@
-//! The broker's process: started with flags drawn at random, asked, killed, its directory
-//! checked.
+//! Controls the broker process: starts it with random flags, probes it, kills it and verifies its data directory.
 
 use std::fmt::Write as _;
 use std::fs::{self, File, OpenOptions};
@@ -14,29 +13,29 @@ use crate::failure::{Failure, fail};
 use crate::rng::Rng;
 use crate::slow::Watch;
 
-/// No start takes this long unless something hangs: at the lowest priority among twenty-five programs
-/// on two cores, 34 s.
+/// Startup timeout, reached only if the broker hangs. At the lowest priority among 25 processes on two cores, startup
+/// took 34 s.
 const START_MAX: Duration = Duration::from_secs(120);
-/// How long one attempt to ask may take.
+/// Timeout of one ApiVersions probe.
 const ASK_MAX: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(1);
-/// Begins what each start writes to the log.
+/// Prefix of the line that marks each startup in the log.
 const START_MARK: &str = "-- start with ";
 
-/// Which engine a start is given.
+/// The I/O engine to start the broker with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Engines {
     /// Always glommio.
     Glommio,
-    /// Always our own executor over io_uring.
+    /// Always the native executor with io_uring.
     Uring,
-    /// Always our own executor without io_uring.
+    /// Always the native executor with epoll.
     Epoll,
-    /// Drawn for each start.
+    /// A random engine for each startup.
     Any,
 }
 
-/// What may differ from one start to the next.
+/// The broker flags that vary between startups.
 #[derive(Debug, Clone)]
 pub(crate) struct Flags(Vec<(&'static str, String)>);
 
@@ -48,8 +47,8 @@ impl Flags {
             Engines::Epoll => "epoll",
             Engines::Any => rng.pick(&["glommio", "uring", "epoll"]),
         };
-        // Spinning takes a whole core of the few that clients and broker share: seldom, and by no
-        // more shards than leave one over. Three that spin on two cores take seconds to answer.
+        // Busy-polling takes a whole core of the few that the clients and the broker share, so choose it rarely and
+        // leave one core free. Three spinning shards on two cores take seconds to respond.
         let poll = rng.pick(&["park", "park", "park", "adaptive", "adaptive", "spin"]);
         let shards = *rng.pick(&[1, 2, 2, 3]);
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
@@ -86,7 +85,7 @@ impl Flags {
         self
     }
 
-    /// As in a line of a report: `shards 2, memory 1GiB`.
+    /// Formats the flags for a report line, such as `shards 2, memory 1GiB`.
     pub(crate) fn words(&self) -> String {
         let each = self
             .0
@@ -96,20 +95,20 @@ impl Flags {
     }
 }
 
-/// What every start of a run has in common.
+/// The broker settings that stay the same throughout a run.
 #[derive(Debug, Clone)]
 pub(crate) struct Site {
     pub(crate) binary: PathBuf,
     pub(crate) data: PathBuf,
     pub(crate) address: SocketAddr,
     pub(crate) engines: Engines,
-    /// Memory that outlives the process, on tmpfs.
+    /// Staging directory on tmpfs, which outlives the broker process.
     pub(crate) staging: PathBuf,
-    /// Standard error of every start is added to this file.
+    /// File to which the standard error of every broker process is appended.
     pub(crate) log: PathBuf,
 }
 
-/// A running broker; killed when dropped.
+/// A running broker, killed on drop.
 pub(crate) struct Broker {
     child: Child,
     stdout: BufReader<ChildStdout>,
@@ -118,21 +117,21 @@ pub(crate) struct Broker {
     watch: Watch,
 }
 
-/// How a start went.
+/// The results of one startup.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Recovery {
-    /// From the process's start to its first answer.
+    /// Time from process start to the first response.
     pub(crate) took: Duration,
-    /// What it was seen waiting for, if it took long.
+    /// Diagnostics, if the startup was slow.
     pub(crate) slow: Option<String>,
-    /// What it said to have recovered.
+    /// The recovery summary from the startup banner.
     pub(crate) told: String,
     pub(crate) replayed_kib: u64,
     pub(crate) torn_tails: u64,
 }
 
 impl Recovery {
-    /// Prints what a start that took long was seen waiting for.
+    /// Prints the diagnostics of a slow startup.
     pub(crate) fn say_if_slow(&self) {
         if let Some(slow) = &self.slow {
             println!("    {slow}");
@@ -145,18 +144,18 @@ impl Site {
         self.address.to_string()
     }
 
-    /// Flags for the next start.
+    /// Returns random flags for the next startup.
     pub(crate) fn flags(&self, rng: &mut Rng) -> Flags {
         Flags::drawn(rng, self.engines, &self.staging)
     }
 
-    /// The memory of the machine is gone, as after a power cut.
+    /// Clears the staging directory, as a power cut would.
     pub(crate) fn forget_memory(&self) -> io::Result<()> {
         fs::remove_dir_all(&self.staging)?;
         fs::create_dir(&self.staging)
     }
 
-    /// Starts the process and waits for nothing.
+    /// Spawns the broker without waiting for it to start.
     pub(crate) fn spawn(&self, flags: &Flags) -> io::Result<Broker> {
         let mut log = OpenOptions::new()
             .append(true)
@@ -187,7 +186,7 @@ impl Site {
         })
     }
 
-    /// Starts it and waits until it answers; what it says it recovered must be in order.
+    /// Starts the broker and waits until it responds. Fails if its recovery summary reports data loss.
     pub(crate) fn start(&self, flags: &Flags) -> Result<(Broker, Recovery), Failure> {
         let mut broker = self.spawn(flags)?;
         let took = broker.first_answer()?;
@@ -195,15 +194,15 @@ impl Site {
         recovery.took = took;
         recovery.slow = broker.watch.end().map(|seen| {
             let log = self.last_start().replace('\n', "\n    ");
-            format!("the start was {seen}\n    {log}")
+            format!("slow startup, {seen}\n    {log}")
         });
         Ok((broker, recovery))
     }
 
-    /// `tailwater verify` finds nothing wrong in the directory of a broker that is not running.
+    /// Checks that `tailwater verify` succeeds and returns its duration. The broker must not be running.
     pub(crate) fn verify(&self) -> Result<Duration, Failure> {
         if !self.data.join("root").exists() {
-            // Killed or cut before it had a directory: a later start makes it.
+            // The broker was killed or lost power before it initialized the directory. A later startup will do that.
             return Ok(Duration::ZERO);
         }
         let asked = Instant::now();
@@ -222,7 +221,7 @@ impl Site {
         ))
     }
 
-    /// Stops the broker and starts one on an empty directory.
+    /// Stops the broker, verifies its data and starts a new one on an empty directory.
     pub(crate) fn renew(&self, broker: Broker, flags: &Flags) -> Result<Broker, Failure> {
         broker.stop()?;
         self.verify()?;
@@ -230,14 +229,14 @@ impl Site {
         Ok(self.start(flags)?.0)
     }
 
-    /// What the last start wrote to the log.
+    /// Returns the log output since the last startup.
     fn last_start(&self) -> String {
         let text = self.logged();
         let begin = text.rfind(START_MARK).unwrap_or_default();
         text[begin..].trim_end().to_owned()
     }
 
-    /// The last lines that brokers wrote to their log.
+    /// Returns the last 30 lines of the broker log.
     pub(crate) fn last_words(&self) -> String {
         let text = self.logged();
         let lines: Vec<&str> = text.lines().collect();
@@ -255,43 +254,43 @@ impl Site {
 }
 
 impl Broker {
-    /// Asks until something answers; the time since the start.
+    /// Probes the broker until it responds and returns the time since process start.
     fn first_answer(&mut self) -> Result<Duration, Failure> {
         loop {
             match ask_versions(self.address) {
                 Ok(()) => return Ok(self.started.elapsed()),
                 Err(_) if self.started.elapsed() < START_MAX => std::thread::park_timeout(PAUSE),
-                Err(error) => return fail(format!("no answer within {START_MAX:?}: {error}")),
+                Err(error) => return fail(format!("the broker did not respond within {START_MAX:?}: {error}")),
             }
             if let Some(status) = self.child.try_wait()? {
-                return fail(format!("the broker refused to start: {status}"));
+                return fail(format!("the broker exited during startup: {status}"));
             }
         }
     }
 
-    /// Reads the start block, whose last line says what was recovered.
+    /// Reads the startup banner and parses its last line, the recovery summary.
     fn told(&mut self) -> Result<Recovery, Failure> {
         let mut line = String::new();
         while !line.starts_with("  recovered ") {
             line.clear();
             if self.stdout.read_line(&mut line)? == 0 {
-                return fail("the broker ended without saying what it recovered".to_owned());
+                return fail("the broker exited without a recovery summary".to_owned());
             }
         }
         recovered(line.trim_start_matches("  recovered ").trim_end())
     }
 
-    /// SIGKILL; returns when the process is gone.
+    /// Sends SIGKILL and waits for the process to exit.
     pub(crate) fn kill(mut self) -> Result<(), Failure> {
         if let Some(status) = self.child.try_wait()? {
-            return fail(format!("the broker had ended by itself: {status}"));
+            return fail(format!("the broker exited before it was killed: {status}"));
         }
         self.child.kill()?;
         self.child.wait()?;
         Ok(())
     }
 
-    /// SIGTERM, and an orderly end.
+    /// Sends SIGTERM and checks that the broker exits successfully.
     pub(crate) fn stop(mut self) -> Result<(), Failure> {
         let pid = rustix::process::Pid::from_child(&self.child);
         rustix::process::kill_process(pid, rustix::process::Signal::TERM)
@@ -299,20 +298,20 @@ impl Broker {
         let status = self.child.wait()?;
         match status.success() {
             true => Ok(()),
-            false => fail(format!("stopped with {status}")),
+            false => fail(format!("the broker exited with {status}")),
         }
     }
 }
 
 impl Drop for Broker {
     fn drop(&mut self) {
-        // Harmless when it has ended already.
+        // Harmless if the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// ApiVersions v0, without a client id.
+/// Sends an ApiVersions v0 request without a client id and checks the response.
 fn ask_versions(address: SocketAddr) -> io::Result<()> {
     const CORRELATION: [u8; 4] = *b"ask!";
     let mut stream = TcpStream::connect_timeout(&address, ASK_MAX)?;
@@ -324,19 +323,19 @@ fn ask_versions(address: SocketAddr) -> io::Result<()> {
     let mut answer = [0; 10];
     stream.read_exact(&mut answer)?;
     if answer[4..8] != CORRELATION || answer[8..] != [0, 0] {
-        return Err(io::Error::other("an error, or another answer"));
+        return Err(io::Error::other("unexpected ApiVersions response"));
     }
     Ok(())
 }
 
-/// Takes apart what a start says it recovered. Anything but replayed commits, torn tails and the
-/// wait for the process before is a loss that it admits.
+/// Parses the recovery summary. Anything other than the partition count, replayed WAL batches, torn tails and a wait
+/// for the previous process indicates data loss and is an error.
 fn recovered(told: &str) -> Result<Recovery, Failure> {
     let mut recovery = Recovery {
         told: told.to_owned(),
         ..Recovery::default()
     };
-    if told == "nothing: a new data directory" {
+    if told == "none (new data directory)" {
         return Ok(recovery);
     }
     let number = |text: &str| text.trim().parse::<u64>().ok();
@@ -344,16 +343,16 @@ fn recovered(told: &str) -> Result<Recovery, Failure> {
         if let Some(replayed) = part.strip_suffix(" KiB replayed") {
             let kib = replayed.rsplit(", ").next().and_then(number);
             recovery.replayed_kib = kib.unwrap_or_default();
-        } else if let Some(torn) = part.strip_suffix(" torn tails cut off") {
+        } else if let Some(torn) = part.strip_suffix(" torn tails truncated") {
             recovery.torn_tails = number(torn).unwrap_or_default();
         } else if !part.ends_with(" partitions") && !part.starts_with("waited ") {
-            return fail(format!("the start admits a loss: {part}"));
+            return fail(format!("recovery reported data loss: {part}"));
         }
     }
     Ok(recovery)
 }
 
-/// Where the binary is: `$BROKER_BIN`, or the release build beside this program.
+/// Returns the broker binary: `$BROKER_BIN`, or the workspace's release build.
 pub(crate) fn binary() -> PathBuf {
     match std::env::var_os("BROKER_BIN") {
         Some(path) => PathBuf::from(path),
@@ -367,12 +366,12 @@ mod tests {
 
     #[test]
     fn what_a_start_says_is_understood() {
-        let told = "12 partitions; 34 commits, 567 KiB replayed; waited 1.5s until what the \
-                    process before wrote had landed; 2 torn tails cut off";
+        let told = "12 partitions; 34 WAL batches, 567 KiB replayed; waited 1.5s for the \
+                    previous process's writes to complete; 2 torn tails truncated";
         let recovery = recovered(told).unwrap();
         assert_eq!((recovery.replayed_kib, recovery.torn_tails), (567, 2));
-        assert!(recovered("nothing: a new data directory").is_ok());
-        for admitted in ["t-0 is out of service", "some partitions may have lost"] {
+        assert!(recovered("none (new data directory)").is_ok());
+        for admitted in ["t-0 is offline", "some partitions may have lost"] {
             assert!(recovered(&format!("{told}; {admitted}")).is_err());
         }
     }

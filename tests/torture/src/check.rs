@@ -1,4 +1,4 @@
-//! Reads the log back and holds it against what was promised.
+//! Reads the log back and checks it against the acknowledged and consumed records.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -14,13 +14,15 @@ use crate::ledger::Ledger;
 use crate::load::consumer;
 use crate::record::{Id, identify};
 
-/// Longer than any answer takes, on a machine that gives broker and client a slice in seconds, too.
+/// Read timeout, long enough for a machine so loaded that the broker and the client are scheduled only every few
+/// seconds.
 const READ_MAX: Duration = Duration::from_secs(120);
 
-/// How long a record that acks=1 was answered for may take until it is durable, and shown.
+/// Timeout for a record acknowledged with acks=1 to become durable and visible to consumers.
 const SHOWN_MAX: Duration = Duration::from_secs(10);
 
-/// From where to where a partition reaches, once it shows all that was claimed, if it ever does.
+/// Returns a partition's start and end offsets, after waiting a limited time for all records in `claims` to become
+/// visible.
 fn shown(
     consumer: &BaseConsumer,
     topic: Topic,
@@ -31,7 +33,7 @@ fn shown(
     let asked = Instant::now();
     loop {
         let (start, end) = consumer.fetch_watermarks(&topic.name(), partition, READ_MAX)?;
-        // What acks=all was answered for has to be there at once.
+        // Records acknowledged with acks=all must be visible immediately.
         let mut missing = claims.range(end..).map(|(_, id)| id).peekable();
         let is_shown = missing.peek().is_none();
         if is_shown || missing.any(&is_durable) || asked.elapsed() > SHOWN_MAX {
@@ -41,15 +43,15 @@ fn shown(
     }
 }
 
-/// How far each partition has been read and what must come next.
+/// The read position in each partition and the record expected next from each writer.
 #[derive(Debug, Clone)]
 pub(crate) struct Checker {
     seed: u64,
     topics: Vec<Topic>,
     writers: BTreeMap<u32, WriterSpec>,
-    /// By topic and partition: the offset to read next.
+    /// The next offset to read, by topic and partition.
     next: BTreeMap<(u32, i32), i64>,
-    /// By writer and partition: the number its next record there must have.
+    /// The number that the next record must have, by writer and partition.
     due: BTreeMap<(u32, i32), u64>,
 }
 
@@ -65,14 +67,14 @@ impl Checker {
         }
     }
 
-    /// Reads what is new since the last check; how many records that was. Everything told
-    /// before now about offsets from there on must be so.
+    /// Reads the records added since the last check and returns their count. They must match everything that the ledger
+    /// already holds for those offsets.
     pub(crate) fn check(&mut self, bootstrap: &str, ledger: &Ledger) -> Result<u64, Failure> {
         let mut names: Vec<String> = self.topics.iter().map(|topic| topic.name()).collect();
         names.sort();
         let listed = Admin::new(bootstrap)?.topics()?;
         if listed != names {
-            return fail(format!("the topics are {listed:?}, not {names:?}"));
+            return fail(format!("the topics are {listed:?}, expected {names:?}"));
         }
         let consumer = consumer(bootstrap)?;
         let mut checked = 0;
@@ -84,7 +86,7 @@ impl Checker {
         let told = ledger.lock();
         if told.broken_count > 0 {
             return fail(format!(
-                "{} promises broken, such as: {}",
+                "{} guarantee violations, including: {}",
                 told.broken_count,
                 told.broken.join("; ")
             ));
@@ -92,7 +94,8 @@ impl Checker {
         Ok(checked)
     }
 
-    /// Reads everything from the start, when all writers are done: `sent` says what they sent.
+    /// Reads and checks everything from offset 0, after all writers have finished. `sent` holds each writer's record
+    /// count.
     pub(crate) fn check_all(
         &self,
         bootstrap: &str,
@@ -116,7 +119,7 @@ impl Checker {
                 let due = due.unwrap_or(u64::try_from(partition).expect("positive"));
                 if due < *sent {
                     return fail(format!(
-                        "{due} of writer {id}, which sent {sent}, is not there"
+                        "record {due} of writer {id} is missing; the writer sent {sent}"
                     ));
                 }
             }
@@ -140,12 +143,12 @@ impl Checker {
         })?;
         if start != 0 || end < from {
             return fail(format!(
-                "{place} holds {start}..{end}, and was read up to {from}"
+                "{place} has offsets {start}..{end}, but offsets 0..{from} were read earlier"
             ));
         }
         if let Some((offset, id)) = claims.range(end..).next() {
             return fail(format!(
-                "LOST: {} promised records from {place} offset {offset} ({id:?}) on: it ends at {end}",
+                "LOST: {} acknowledged or consumed records of {place} from offset {offset} ({id:?}); the log ends at {end}",
                 claims.range(end..).count()
             ));
         }
@@ -161,7 +164,7 @@ impl Checker {
             let Some(message) = consumer.poll(Duration::from_millis(100)) else {
                 if heard.elapsed() > READ_MAX {
                     return fail(format!(
-                        "{place} shows nothing at {offset}, and ends at {end}"
+                        "timed out reading {place} at offset {offset}; the log ends at {end}"
                     ));
                 }
                 continue;
@@ -169,11 +172,11 @@ impl Checker {
             let message = message?;
             heard = Instant::now();
             if message.offset() != offset {
-                return fail(format!("{place} shows {} after {offset}", message.offset()));
+                return fail(format!("{place} returned offset {}, expected {offset}", message.offset()));
             }
             let Some(id) = identify(self.seed, message.payload().unwrap_or_default()) else {
                 return fail(format!(
-                    "CHANGED: {place} offset {offset} is no record that was sent"
+                    "CHANGED: {place} offset {offset} matches no record that was sent"
                 ));
             };
             if let Some(claim) = claims.get(&offset).filter(|claim| **claim != id) {
@@ -186,33 +189,33 @@ impl Checker {
             offset += 1;
         }
         self.next.insert((topic.number, partition), end);
-        Ok(u64::try_from(end - from).expect("counted up"))
+        Ok(u64::try_from(end - from).expect("end is not below from"))
     }
 
-    /// The record belongs here, and is the one that this writer's next may be.
+    /// Checks that the record was sent to this partition and follows its writer's ordering guarantees.
     fn check_order(&mut self, topic: Topic, partition: i32, id: Id) -> Result<(), Failure> {
         let Some(writer) = self.writers.get(&id.writer) else {
-            return fail(format!("{id:?} is from a writer of the past"));
+            return fail(format!("{id:?} is from a writer of an earlier workload"));
         };
         if writer.topic.number != topic.number || writer.partition(id.number) != partition {
-            return fail(format!("{id:?} was not sent here"));
+            return fail(format!("{id:?} was not sent to this partition"));
         }
         let first = u64::try_from(partition).expect("positive");
         let due = self.due.entry((id.writer, partition)).or_insert(first);
         let after = id.number + writer.stride();
         if writer.idempotent {
             if id.number < *due {
-                return fail(format!("TWICE: {id:?}, when {due} was due"));
+                return fail(format!("DUPLICATE: {id:?}, expected {due}"));
             }
             if id.number > *due {
                 return fail(format!(
-                    "MISSING or out of order: {id:?}, when {due} was due"
+                    "MISSING or out of order: {id:?}, expected {due}"
                 ));
             }
         } else if writer.ordered && id.number > *due {
-            return fail(format!("out of order: {id:?}, when {due} was due at most"));
+            return fail(format!("out of order: {id:?}, expected at most {due}"));
         }
-        // A plain producer's retry may put a record there again.
+        // A non-idempotent producer's retry may duplicate a record.
         *due = after.max(*due);
         Ok(())
     }

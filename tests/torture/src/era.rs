@@ -1,4 +1,4 @@
-//! Topics and writers that live through some rounds together, then make room for the next.
+//! A workload: a set of topics and clients that lasts for several rounds and is then replaced.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use crate::ledger::Ledger;
 use crate::load::{Reader, Writer};
 use crate::rng::Rng;
 
-/// How long the clients may take to get every answer once the broker stays up.
+/// Timeout for the clients to receive all responses once the broker stays up.
 const FINISH_MAX: Duration = Duration::from_secs(90);
 const PAUSE: Duration = Duration::from_millis(2);
 
@@ -20,7 +20,7 @@ pub(crate) struct Topic {
     pub(crate) number: u32,
     pub(crate) partitions: i32,
     segment_bytes: u64,
-    /// acks=all promises what acks=1 does: it outlives the process.
+    /// With `write.caching`, acks=all guarantees only what acks=1 does: records survive a process crash.
     write_caching: bool,
 }
 
@@ -30,17 +30,17 @@ impl Topic {
     }
 }
 
-/// One producer.
+/// The configuration of one producer.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct WriterSpec {
     pub(crate) id: u32,
     pub(crate) topic: Topic,
-    /// Each record is there once, in order, whatever happened.
+    /// Every record must appear exactly once and in order, despite any failures.
     pub(crate) idempotent: bool,
-    /// One request in flight: no record comes before an earlier one's first appearance.
+    /// The producer has one request in flight, so the first occurrences of its records must be in order.
     pub(crate) ordered: bool,
     pub(crate) codec: &'static str,
-    /// As librdkafka takes it.
+    /// The `acks` setting, in librdkafka's syntax.
     pub(crate) acks: &'static str,
     pub(crate) java: bool,
     pub(crate) in_flight_max: u64,
@@ -51,13 +51,13 @@ impl WriterSpec {
         i32::try_from(number % self.stride()).expect("few partitions")
     }
 
-    /// From one record of a partition to its next.
+    /// Returns the difference between consecutive record numbers within one partition.
     pub(crate) fn stride(&self) -> u64 {
         u64::try_from(self.topic.partitions).expect("positive")
     }
 }
 
-/// What an era consists of, decided by its seed.
+/// The topics and writers of a workload, determined by the seed.
 #[derive(Debug)]
 pub(crate) struct Plan {
     pub(crate) topics: Vec<Topic>,
@@ -65,7 +65,7 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
-    /// `first` is the number of its first topic and writer.
+    /// Generates a random plan. Topics and writers are numbered from `first`.
     pub(crate) fn drawn(rng: &mut Rng, first: u32, java: bool) -> Self {
         let topics: Vec<Topic> = (0..3)
             .map(|index| Topic {
@@ -75,7 +75,7 @@ impl Plan {
                 write_caching: false,
             })
             .collect();
-        // Topic, client, idempotence: two idempotent producers share a topic's partitions.
+        // Each entry is (topic index, uses Java, idempotent). Two idempotent producers share one topic's partitions.
         let kinds = [
             (0, false, true),
             (1, false, true),
@@ -101,8 +101,8 @@ impl Plan {
         Self { topics, writers }
     }
 
-    /// One topic is write-cached, and the plain writers of librdkafka are content with acks=1: a kill takes
-    /// nothing of that, only a power cut could.
+    /// Enables `write.caching` on one topic and sets acks=1 for non-idempotent librdkafka writers. Such writes survive
+    /// kill -9 but not a power cut.
     pub(crate) fn answered_from_memory(mut self) -> Self {
         let plain = |writer: &&mut WriterSpec| !writer.java && !writer.idempotent;
         for writer in self.writers.iter_mut().filter(plain) {
@@ -115,7 +115,7 @@ impl Plan {
     }
 }
 
-/// A plan at work.
+/// A running workload.
 pub(crate) struct Era {
     pub(crate) plan: Arc<Plan>,
     pub(crate) ledger: Arc<Ledger>,
@@ -165,7 +165,7 @@ impl Era {
         }
     }
 
-    /// No record is sent any more; every one that was gets its answer.
+    /// Stops sending and waits for the responses to all sent records. Returns each writer's record count.
     fn finish(&mut self, java: Option<&mut Java>) -> Result<Vec<(u32, u64)>, Failure> {
         let mut sent = Vec::new();
         for writer in &self.writers {
@@ -177,7 +177,7 @@ impl Era {
             while !writer.is_done() {
                 if Instant::now() > deadline {
                     return fail(format!(
-                        "writer {id} has no answer to {} of its records within {FINISH_MAX:?}",
+                        "writer {id} received no response for {} of its records within {FINISH_MAX:?}",
                         writer.unanswered()
                     ));
                 }
@@ -191,7 +191,7 @@ impl Era {
         Ok(sent)
     }
 
-    /// Ends the clients, reads everything once more from its start, and deletes the topics if asked to.
+    /// Stops the clients, checks all records again from offset 0, and deletes the topics if `delete` is set.
     pub(crate) fn end(
         mut self,
         bootstrap: &str,

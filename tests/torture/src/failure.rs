@@ -1,9 +1,9 @@
-//! What a run can end with: a promise that did not hold, or something that kept it from looking.
+//! The error type of a run.
 
 use std::fmt;
 use std::io;
 
-/// Something acknowledged was lost, changed or doubled, or the run itself could not go on.
+/// An acknowledged record was lost, changed or duplicated, or the test itself could not continue.
 #[derive(Debug)]
 pub(crate) struct Failure(pub(crate) String);
 

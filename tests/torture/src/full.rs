@@ -1,4 +1,4 @@
-//! A disk that fills up and is freed again, with the broker on it all the while.
+//! The full-disk scenario: the disk fills up and is freed again while the broker keeps running.
 
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
@@ -23,14 +23,14 @@ use crate::rng::Rng;
 use crate::summary::Summary;
 
 const CAPACITY_BYTES: u64 = 512 << 20;
-/// Produce is refused below this much free space.
+/// The broker rejects produce requests when free space is below this.
 const RESERVE: &str = "160MiB";
 const STEP: Duration = Duration::from_millis(50);
 const WAIT_MAX: Duration = Duration::from_secs(60);
 const KEPT: &str = "kept";
 const BALLAST: &str = "ballast";
 const BALLAST_BYTES: usize = 100_000;
-/// So many small records may still be taken once large ones are refused.
+/// Maximum number of small records that may still be accepted once large ones are rejected.
 const REFUSALS_MAX: u64 = 20_000;
 
 type Answer = Result<i64, RDKafkaErrorCode>;
@@ -46,12 +46,12 @@ impl ProducerContext for Answers {
                 .rdkafka_error_code()
                 .unwrap_or(RDKafkaErrorCode::Unknown)),
         };
-        // Nobody listens to a producer that is going away.
+        // The receiver is gone if the producer is being dropped.
         let _ = self.0.send(answer);
     }
 }
 
-/// Sends one record at a time and never again: an error is seen as the broker gave it.
+/// A producer that sends one record at a time without retries, so that the broker's errors are visible.
 struct Sending {
     producer: ThreadedProducer<Answers>,
     answers: Receiver<Answer>,
@@ -74,7 +74,7 @@ impl Sending {
         self.producer.send(record).map_err(|(error, _)| error)?;
         match self.answers.recv_timeout(WAIT_MAX) {
             Ok(answer) => Ok(answer),
-            Err(_) => fail(format!("no answer to a record for {topic}")),
+            Err(_) => fail(format!("no response to a record for {topic}")),
         }
     }
 }
@@ -86,7 +86,7 @@ pub(crate) struct FullRun {
     pub(crate) rounds: u64,
 }
 
-/// What was acknowledged in `KEPT`: the number of the record at each offset.
+/// The number of the acknowledged record at each offset of `KEPT`.
 type Kept = Vec<u64>;
 
 impl FullRun {
@@ -109,7 +109,7 @@ impl FullRun {
             let recovery;
             (broker, recovery) = self.site.start(&flags)?;
             let read = self.read(&kept)?;
-            println!("round {round}: {line}; after kill -9 all {read} are there");
+            println!("round {round}: {line}; after kill -9 all {read} records are present");
             summary.round(&recovery, 1, read);
         }
         self.end(broker, mount)
@@ -135,13 +135,13 @@ impl FullRun {
                 kept.push(id.number);
                 Ok(true)
             }
-            Ok(offset) => fail(format!("acknowledged at {offset}, not {}", kept.len())),
+            Ok(offset) => fail(format!("acknowledged at offset {offset}, expected {}", kept.len())),
             Err(RDKafkaErrorCode::KafkaStorageError) => Ok(false),
-            Err(error) => fail(format!("a full disk is answered with {error}")),
+            Err(error) => fail(format!("unexpected error on a full disk: {error}")),
         }
     }
 
-    /// Fills the disk until produce is refused, reads, deletes, and produces again.
+    /// Fills the disk until produce is rejected, checks that reads work, deletes the filler topic and produces again.
     fn round(
         &self,
         disk: &Mutex<Disk>,
@@ -151,22 +151,22 @@ impl FullRun {
         let bootstrap = self.site.bootstrap();
         let (admin, sending) = (Admin::new(&bootstrap)?, Sending::new(&bootstrap)?);
         admin.create(BALLAST, 1, &[("segment.bytes", "16777216")])?;
-        let free = || disk.lock().expect("no holder panics").free_bytes() >> 20;
+        let free = || disk.lock().expect("the lock is not poisoned").free_bytes() >> 20;
         let ballast = vec![7; BALLAST_BYTES];
         let (mut sent, mut refusals) = (0u64, 0u64);
-        // A large record is refused a little before a small one of another topic.
+        // Large records are rejected slightly earlier than small ones for another topic.
         while self.keep(&sending, kept, next)? {
             match sending.send(BALLAST, &ballast)? {
                 Ok(_) => sent += 1,
                 Err(RDKafkaErrorCode::KafkaStorageError) => refusals += 1,
-                Err(error) => return fail(format!("a full disk is answered with {error}")),
+                Err(error) => return fail(format!("unexpected error on a full disk: {error}")),
             }
             if refusals == 0 && sent * BALLAST_BYTES as u64 > 2 * CAPACITY_BYTES {
-                return fail("more was acknowledged than the disk holds, and nothing refused");
+                return fail("more data was acknowledged than the disk holds, with no rejection");
             }
             if refusals > REFUSALS_MAX {
                 return fail(format!(
-                    "small records are acknowledged after {refusals} refusals"
+                    "small records are still acknowledged after {refusals} rejections"
                 ));
             }
         }
@@ -176,23 +176,23 @@ impl FullRun {
         let deleted = Instant::now();
         while !self.keep(&sending, kept, next)? {
             if deleted.elapsed() > WAIT_MAX {
-                return fail(format!("still refused {WAIT_MAX:?} after the deletion"));
+                return fail(format!("produce is still rejected {WAIT_MAX:?} after the topic deletion"));
             }
             sleep(STEP);
         }
-        let refused = disk.lock().expect("no holder panics").refused;
+        let refused = disk.lock().expect("the lock is not poisoned").refused;
         if refused > 0 {
-            return fail(format!("{refused} writes ran into the end of the disk"));
+            return fail(format!("{refused} writes failed with ENOSPC"));
         }
         Ok(format!(
-            "refused with KAFKA_STORAGE_ERROR after {sent} records of {BALLAST_BYTES} bytes, {full} MiB free; \
-             {read} other records read meanwhile; produce went on {ms} ms after the deletion, {now} MiB free",
+            "rejected with KAFKA_STORAGE_ERROR after {sent} records of {BALLAST_BYTES} bytes, {full} MiB free; \
+             {read} other records read meanwhile; produce resumed {ms} ms after the deletion, {now} MiB free",
             ms = deleted.elapsed().as_millis(),
             now = free(),
         ))
     }
 
-    /// Everything acknowledged in `KEPT` is there, in order, and nothing besides.
+    /// Checks that `KEPT` holds exactly the acknowledged records, in order.
     fn read(&self, kept: &Kept) -> Result<u64, Failure> {
         let consumer = consumer(&self.site.bootstrap())?;
         let mut list = TopicPartitionList::new();
@@ -200,15 +200,15 @@ impl FullRun {
         consumer.assign(&list)?;
         let (start, end) = consumer.fetch_watermarks(KEPT, 0, WAIT_MAX)?;
         if start != 0 || usize::try_from(end) != Ok(kept.len()) {
-            return fail(format!("{start}..{end} are there of {}", kept.len()));
+            return fail(format!("the log has offsets {start}..{end}, expected 0..{}", kept.len()));
         }
         for number in kept {
             let Some(message) = consumer.poll(WAIT_MAX) else {
-                return fail(format!("record {number} does not come"));
+                return fail(format!("timed out waiting for record {number}"));
             };
             let id = identify(self.seed, message?.payload().unwrap_or_default());
             if id.map(|id| id.number) != Some(*number) {
-                return fail(format!("{id:?} is where {number} was acknowledged"));
+                return fail(format!("found {id:?} at the offset of record {number}"));
             }
         }
         Ok(kept.len() as u64)

@@ -1,4 +1,4 @@
-//! The load through the Java client: one process for a whole run, told on its standard input.
+//! Load from the Java client: one process for the whole run, controlled through its standard input.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
@@ -13,10 +13,10 @@ use crate::failure::{Failure, fail};
 use crate::ledger::{Ledger, Place};
 use crate::record::Id;
 
-/// A JVM starts in seconds, on a busy machine in more.
+/// JVM startup timeout, with a margin for a busy machine.
 const READY_MAX: Duration = Duration::from_secs(60);
 
-/// Whom the answers are for just now.
+/// The plan and ledger of the current workload, which receive the process's results.
 type Audience = Arc<Mutex<Option<(Arc<Plan>, Arc<Ledger>)>>>;
 
 /// The process that runs `java/Load.java`.
@@ -24,13 +24,13 @@ pub(crate) struct Java {
     child: Child,
     stdin: ChildStdin,
     audience: Audience,
-    /// Writers that are done, with how many records they sent; `None` once it is ready.
+    /// Receives the id and record count of each finished writer, and `None` when the process is ready.
     done: Receiver<Option<(u32, u64)>>,
     listener: Option<JoinHandle<()>>,
 }
 
 impl Java {
-    /// `jars` is a folder with the Kafka client's jars, as `tests/clients/run` installs them.
+    /// Starts the process. `jars` is the directory of Kafka client jars that `tests/clients/run` installs.
     pub(crate) fn start(jars: &Path, bootstrap: &str, seed: u64) -> Result<Self, Failure> {
         let source = PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/java/Load.java"));
         let mut child = Command::new("java")
@@ -77,7 +77,7 @@ impl Java {
     /// Starts the plan's Java writers, paused.
     pub(crate) fn serve(&mut self, plan: &Arc<Plan>, ledger: &Arc<Ledger>) -> Result<(), Failure> {
         let both = (Arc::clone(plan), Arc::clone(ledger));
-        *self.audience.lock().expect("no holder panics") = Some(both);
+        *self.audience.lock().expect("the lock is not poisoned") = Some(both);
         self.pause(true)?;
         for writer in ours(plan) {
             self.tell(&format!(
@@ -97,7 +97,7 @@ impl Java {
         self.tell(if paused { "pause" } else { "resume" })
     }
 
-    /// Ends the plan's writers: which sent how many records, all of them answered.
+    /// Finishes the plan's Java writers and returns each one's id and record count, once all records have a response.
     pub(crate) fn finish(
         &mut self,
         plan: &Plan,
@@ -110,7 +110,7 @@ impl Java {
         while sent.len() < ours(plan).count() {
             match self.done.recv_timeout(within) {
                 Ok(done) => sent.extend(done),
-                Err(_) => return fail(format!("Java writers have no answer within {within:?}")),
+                Err(_) => return fail(format!("Java writers did not finish within {within:?}")),
             }
         }
         Ok(sent)
@@ -121,28 +121,28 @@ fn ours(plan: &Plan) -> impl Iterator<Item = &WriterSpec> {
     plan.writers.iter().filter(|writer| writer.java)
 }
 
-/// One line of the load's answers.
+/// Handles one output line of the Java process.
 fn listen(line: &str, audience: &Audience, done: &Sender<Option<(u32, u64)>>) {
     let words: Vec<&str> = line.splitn(5, ' ').collect();
     let number = |at: usize| words.get(at).and_then(|word| word.parse::<u64>().ok());
     let writer = number(1).and_then(|id| u32::try_from(id).ok());
-    let held = audience.lock().expect("no holder panics");
+    let held = audience.lock().expect("the lock is not poisoned");
     match (words[0], writer, number(2)) {
-        // Whoever waits has gone when nobody takes these.
+        // A send fails only if the receiver is gone, so the error is ignored.
         ("ready", ..) => drop(done.send(None)),
         ("done", Some(id), Some(count)) => drop(done.send(Some((id, count)))),
         ("ack", Some(writer), Some(number)) => {
-            let (plan, ledger) = held.as_ref().expect("an era is on");
+            let (plan, ledger) = held.as_ref().expect("a workload is active");
             let id = Id { writer, number };
             let spec = plan.writers.iter().find(|spec| spec.id == writer);
             let place = spec.and_then(|spec| place(spec, &words));
             match place {
                 Some(place) => ledger.acknowledged(place, id),
-                None => ledger.broken(format!("the Java load says: {line}")),
+                None => ledger.broken(format!("unexpected output from the Java load: {line}")),
             }
         }
         _ => match held.as_ref() {
-            Some((_, ledger)) => ledger.broken(format!("the Java load says: {line}")),
+            Some((_, ledger)) => ledger.broken(format!("unexpected output from the Java load: {line}")),
             None => drop(done.send(Some((u32::MAX, 0)))),
         },
     }
@@ -158,7 +158,7 @@ fn place(spec: &WriterSpec, words: &[&str]) -> Option<Place> {
 
 impl Drop for Java {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may already have exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
         if let Some(listener) = self.listener.take() {

@@ -1,4 +1,4 @@
-//! Rounds of `kill -9` under load: at random moments, also while the broker starts.
+//! The kill scenario: rounds of `kill -9` under load at random times, including during startup.
 
 use std::time::{Duration, Instant};
 
@@ -9,21 +9,21 @@ use crate::java::Java;
 use crate::rng::Rng;
 use crate::summary::Summary;
 
-/// Rounds that share topics and clients.
+/// Number of rounds that share one set of topics and clients.
 const ERA_ROUNDS: u64 = 5;
-/// Topics and writers of one era are numbered from here on.
+/// Size of the id range reserved for each workload's topics and writers.
 const ERA_NUMBERS: u32 = 10;
 
 pub(crate) struct KillRun {
     pub(crate) site: Site,
     pub(crate) seed: u64,
     pub(crate) rounds: u64,
-    /// Topics are deleted after some rounds; else the directory begins anew.
+    /// Whether to delete the topics after each workload, instead of restarting on an empty directory.
     pub(crate) delete: bool,
     pub(crate) java: Option<Java>,
 }
 
-/// What one round did, for its line.
+/// The results of one round, for its report line.
 #[derive(Default)]
 struct Round {
     load: Duration,
@@ -34,7 +34,7 @@ struct Round {
 }
 
 impl KillRun {
-    /// All rounds; the first broken promise ends them.
+    /// Runs all rounds and stops at the first violation.
     pub(crate) fn run(mut self, summary: &mut Summary) -> Result<(), Failure> {
         let mut rng = Rng::new(self.seed);
         let bootstrap = self.site.bootstrap();
@@ -53,12 +53,12 @@ impl KillRun {
                 let told = era.ledger.lock();
                 println!(
                     "round {round}: {flags}; killed after {load} ms{more}; verify {verify} ms; \
-                     first answer {took} ms after the start ({told}); {checked} records read",
+                     first response {took} ms after restart ({told}); {checked} records read",
                     flags = flags.words(),
                     load = did.load.as_millis(),
                     more = match did.kills_in_start {
                         0 => String::new(),
-                        n => format!(" and {n} times more while it started"),
+                        n => format!(" and {n} more times during startup"),
                     },
                     verify = did.verify.as_millis(),
                     took = did.recovery.took.as_millis(),
@@ -76,7 +76,7 @@ impl KillRun {
             };
             let read = era.end(&bootstrap, self.java.as_mut(), self.delete)?;
             summary.era(told.0, told.1);
-            println!("after round {round}: all {read} records of the last topics are there");
+            println!("after round {round}: all {read} records of the current topics are present");
             if !self.delete {
                 broker = self.site.renew(broker, &flags)?;
             }
@@ -108,7 +108,7 @@ impl KillRun {
         }
         let (broker, recovery) = self.site.start(flags)?;
         did.recovery = recovery;
-        // Half of the checks run while records come in, half on a quiet log.
+        // Half of the checks run during produce load, and half on an idle log.
         self.pause(era, rng.chance(50))?;
         did.checked = era.checker.check(&self.site.bootstrap(), &era.ledger)?;
         Ok((broker, did))
@@ -120,7 +120,7 @@ impl KillRun {
     }
 }
 
-/// Lets the load run: the one thing to do meanwhile is to wait.
+/// Sleeps for `time` while the load runs.
 pub(crate) fn sleep(time: Duration) {
     let end = Instant::now() + time;
     while let Some(left) = end.checked_duration_since(Instant::now()) {

@@ -1,14 +1,14 @@
-//! What the clients were told: which record is at which offset. The log is held against it.
+//! The ledger of which record the clients saw at which offset. The log is checked against it.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 
 use crate::record::Id;
 
-/// How many broken promises are kept; the rest is counted.
+/// Maximum number of violation messages kept. Further violations are only counted.
 const BROKEN_MAX: usize = 20;
 
-/// Where a record is. A topic is named by its number.
+/// The topic number, partition and offset of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Place {
     pub(crate) topic: u32,
@@ -16,27 +16,27 @@ pub(crate) struct Place {
     pub(crate) offset: i64,
 }
 
-/// Shared by all that hear from the broker.
+/// The observations of all clients, shared between threads.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger(Mutex<Told>);
 
-/// All that was heard.
+/// Everything that the clients have observed.
 #[derive(Debug, Default)]
 pub(crate) struct Told {
-    /// What was acknowledged to a producer or shown to a consumer.
+    /// The record at each position, as acknowledged to a producer or delivered to a consumer.
     pub(crate) claims: BTreeMap<Place, Id>,
-    /// Records acknowledged, of each writer.
+    /// Number of acknowledged records, by writer.
     pub(crate) acknowledged: BTreeMap<u32, u64>,
-    /// Records that the reader on the tail was shown.
+    /// Number of records delivered to the tail consumer.
     pub(crate) shown: u64,
-    /// Errors that no client should have had.
+    /// Violations: errors and inconsistencies that no client should have seen.
     pub(crate) broken: Vec<String>,
     pub(crate) broken_count: usize,
 }
 
 impl Ledger {
     pub(crate) fn lock(&self) -> MutexGuard<'_, Told> {
-        self.0.lock().expect("no holder panics")
+        self.0.lock().expect("the lock is not poisoned")
     }
 
     pub(crate) fn acknowledged(&self, place: Place, id: Id) {
@@ -48,7 +48,7 @@ impl Ledger {
     pub(crate) fn shown(&self, place: Place, id: Id) {
         let mut told = self.lock();
         told.shown += 1;
-        told.claim(place, id, "shown");
+        told.claim(place, id, "consumed");
     }
 
     pub(crate) fn broken(&self, what: String) {
@@ -73,7 +73,7 @@ impl Told {
         }
     }
 
-    /// What was claimed of a partition from an offset on.
+    /// Returns the observed records of a partition from `offset` on.
     pub(crate) fn claims_from(&self, topic: u32, partition: i32, offset: i64) -> BTreeMap<i64, Id> {
         let from = Place {
             topic,

@@ -1,4 +1,4 @@
-//! The load through librdkafka: writers, and a reader on the tail.
+//! Load from librdkafka: producers and a tail consumer.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -22,7 +22,7 @@ use crate::record::{Id, identify, value};
 const PAUSE: Duration = Duration::from_millis(1);
 const POLL: Duration = Duration::from_millis(20);
 
-/// What every client here needs to find a broker again soon after it went.
+/// Returns the base client configuration, tuned to reconnect quickly after a broker restart.
 fn config(bootstrap: &str) -> ClientConfig {
     let mut config = ClientConfig::new();
     config
@@ -32,12 +32,12 @@ fn config(bootstrap: &str) -> ClientConfig {
         .set("retry.backoff.ms", "20")
         .set("retry.backoff.max.ms", "200")
         .set("socket.timeout.ms", "10000")
-        // A killed broker is no news here.
+        // Connection errors are expected, because the test kills the broker.
         .set("log_level", "0");
     config
 }
 
-/// What a writer's threads share.
+/// State shared by a writer's threads.
 #[derive(Debug)]
 struct Shared {
     spec: WriterSpec,
@@ -78,13 +78,13 @@ impl ProducerContext for Receipts {
                 };
                 ledger.acknowledged(place, id);
             }
-            Err((error, _)) => ledger.broken(format!("{id:?} was given up: {error}")),
+            Err((error, _)) => ledger.broken(format!("delivery of {id:?} failed: {error}")),
         }
         self.0.answered.fetch_add(1, Ordering::AcqRel);
     }
 }
 
-/// A producer that sends until it is told to finish.
+/// A producer that sends until `finish` is called.
 pub(crate) struct Writer {
     shared: Arc<Shared>,
     thread: JoinHandle<()>,
@@ -139,7 +139,7 @@ impl Writer {
         self.shared.unanswered()
     }
 
-    /// How many records it sent.
+    /// Waits for the writer to finish and returns the number of records that it sent.
     pub(crate) fn join(self) -> u64 {
         self.thread.join().expect("a writer does not panic");
         self.shared.sent.load(Ordering::Acquire)
@@ -168,7 +168,7 @@ fn write(seed: u64, producer: &ThreadedProducer<Receipts>, shared: &Shared) {
         if let Err((error, _)) = producer.send(record) {
             shared
                 .ledger
-                .broken(format!("{id:?} was not taken: {error}"));
+                .broken(format!("cannot enqueue {id:?}: {error}"));
             shared.answered.fetch_add(1, Ordering::AcqRel);
         }
     }
@@ -177,7 +177,7 @@ fn write(seed: u64, producer: &ThreadedProducer<Receipts>, shared: &Shared) {
     }
 }
 
-/// A consumer that follows all partitions and notes what it is shown: none of it may go again.
+/// A consumer that follows all partitions and adds each record to the ledger. A consumed record must never disappear.
 pub(crate) struct Reader {
     stopping: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
@@ -254,21 +254,21 @@ fn note(
             };
             match identify(seed, message.payload().unwrap_or_default()) {
                 Some(id) => ledger.shown(place, id),
-                None => ledger.broken(format!("{place:?} showed a changed record")),
+                None => ledger.broken(format!("{place:?} returned a modified record")),
             }
         }
         Err(error) => {
-            // A broker that is away is expected; an offset that is away is not.
+            // An unavailable broker is expected; a missing offset or corrupt data is a violation.
             let code = error.rdkafka_error_code();
-            let away = [
+            let fatal = [
                 RDKafkaErrorCode::OffsetOutOfRange,
                 RDKafkaErrorCode::AutoOffsetReset,
                 RDKafkaErrorCode::BadMessage,
                 RDKafkaErrorCode::InvalidMessage,
                 RDKafkaErrorCode::KafkaStorageError,
             ];
-            if code.is_some_and(|code| away.contains(&code)) {
-                ledger.broken(format!("the reader on the tail was told: {error}"));
+            if code.is_some_and(|code| fatal.contains(&code)) {
+                ledger.broken(format!("the tail consumer received an error: {error}"));
             }
         }
     }

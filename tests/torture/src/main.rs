@@ -1,7 +1,7 @@
-//! The built broker on a real file system, and on one that loses what was not synced: rounds of
-//! kills and power cuts under load, each followed by a look at everything that was promised.
+//! Durability tests of the broker binary, on a real file system and on a simulated one that loses unsynced data. Each
+//! round kills the broker or cuts the power under load, then checks every acknowledged record.
 //!
-//! `tests/torture/run` installs what this needs and calls it.
+//! `tests/torture/run` installs the prerequisites and runs this program.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -43,7 +43,7 @@ use power::PowerRun;
 use summary::Summary;
 
 #[derive(Parser)]
-#[command(about = "Kills, power cuts and full disks for the built broker")]
+#[command(about = "Test the broker's durability under kill -9, power cuts and full disks")]
 struct Cli {
     #[command(subcommand)]
     what: What,
@@ -51,17 +51,18 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum What {
-    /// Rounds of kill -9 under load on a real file system.
+    /// Run rounds of kill -9 under load on a real file system.
     Kill(Common),
-    /// Rounds of power cuts under load, on a disk of our own.
+    /// Run rounds of power cuts under load on a simulated disk.
     Power {
         #[command(flatten)]
         common: Common,
-        /// Syncs that the disk answers and forgets. The run then passes only if that is noticed.
+        /// Make the disk acknowledge but skip this kind of sync. The run then passes only if it detects the resulting
+        /// failure.
         #[arg(long)]
         planted: Option<Planted>,
     },
-    /// A disk that fills up and is freed again.
+    /// Run rounds in which the disk fills up and is freed again.
     Full(Common),
 }
 
@@ -69,24 +70,23 @@ enum What {
 struct Common {
     #[arg(long, default_value_t = 20)]
     rounds: u64,
-    /// Decides topics, records, flags and moments. Default: from the clock.
+    /// Random seed for topics, records, flags and timing. Default: the current time.
     #[arg(long)]
     seed: Option<u64>,
-    /// A folder with the Kafka client's jars: Java producers take part.
+    /// Directory of Kafka client jars. Enables Java producers.
     #[arg(long)]
     jars: Option<PathBuf>,
-    /// Where the data goes. Default: a scratch directory.
+    /// Parent directory for the broker's data. Default: the system's temporary directory.
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// Delete the topics after every five rounds and go on with the directory; else an empty
-    /// directory is begun.
+    /// Every five rounds, delete the topics and keep the data directory, instead of restarting on an empty one.
     #[arg(long)]
     delete_topics: bool,
-    /// The engine of every start; `any` draws it anew for each.
+    /// I/O engine of the broker. `any` picks a random one for each startup.
     #[arg(long, value_enum, default_value_t = Engines::Glommio)]
     engine: Engines,
-    /// The broker's port. Not one that the kernel gives to outgoing connections: a client that
-    /// looks for the broker while it is away may be given it, and the start waits until it goes.
+    /// The broker's port. Choose one outside the ephemeral range: otherwise a reconnecting client may be assigned it
+    /// while the broker is down, which delays the restart.
     #[arg(long, default_value_t = 19_392)]
     port: u16,
 }
@@ -106,7 +106,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// How many rounds passed.
+/// Runs the scenario and returns the number of rounds that passed.
 fn run(what: &What) -> Result<u64, Failure> {
     let (What::Kill(common) | What::Full(common) | What::Power { common, .. }) = what;
     let parent = common.dir.clone().unwrap_or_else(std::env::temp_dir);
@@ -129,22 +129,22 @@ fn run(what: &What) -> Result<u64, Failure> {
     println!("{summary}");
     match (result, planted) {
         (Ok(()), None) => {
-            println!("nothing lost, nothing changed, nothing twice");
+            println!("no records lost, changed or duplicated");
             Ok(summary.rounds)
         }
         (Err(failure), None) => {
-            println!("the broker's last words:\n{}", site.last_words());
+            println!("end of the broker log:\n{}", site.last_words());
             println!(
-                "its directory is kept: {}, and its memory: {}",
+                "kept the data directory {} and the staging directory {}",
                 scratch.keep().display(),
                 staging.keep().display()
             );
             Err(failure)
         }
-        (Ok(()), Some(planted)) => fail(format!("{planted:?} is planted and was not noticed")),
+        (Ok(()), Some(planted)) => fail(format!("injected bug {planted:?} was not detected")),
         (Err(failure), Some(planted)) => {
             println!(
-                "{planted:?} was planted, and noticed after {} rounds: {failure}",
+                "injected bug {planted:?} was detected after {} rounds: {failure}",
                 summary.rounds
             );
             Ok(1)
@@ -209,7 +209,7 @@ fn cut(
 ) -> Result<(), Failure> {
     let java = java(common, &site, seed)?;
     println!(
-        "power cuts under load: {} rounds, seed {seed}, {}, planted: {planted:?}",
+        "power cuts under load: {} rounds, seed {seed}, {}, injected bug: {planted:?}",
         common.rounds,
         producers(java.as_ref())
     );
@@ -226,7 +226,7 @@ fn cut(
     run.run(summary)
 }
 
-/// Moves the data directory into a file system of its own; where that is to be mounted.
+/// Moves the data directory below a new mount point and returns that mount point.
 fn mountpoint(site: &mut Site) -> Result<PathBuf, Failure> {
     let mountpoint = site.data.clone();
     std::fs::create_dir_all(&mountpoint)?;
@@ -236,7 +236,7 @@ fn mountpoint(site: &mut Site) -> Result<PathBuf, Failure> {
 
 fn fill(common: &Common, mut site: Site, seed: u64, summary: &mut Summary) -> Result<(), Failure> {
     println!(
-        "a disk that fills up: {} rounds, seed {seed}",
+        "full disk: {} rounds, seed {seed}",
         common.rounds
     );
     let run = FullRun {

@@ -1,4 +1,4 @@
-//! Rounds of power cuts under load, on a disk that keeps what was synced and nothing else.
+//! The power-cut scenario: rounds of power cuts under load, on a disk that guarantees only synced data.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -16,12 +16,12 @@ const ERA_ROUNDS: u64 = 5;
 const ERA_NUMBERS: u32 = 10;
 
 pub(crate) struct PowerRun {
-    /// Its data directory lies in `mountpoint`.
+    /// The broker setup, whose data directory is below `mountpoint`.
     pub(crate) site: Site,
     pub(crate) mountpoint: std::path::PathBuf,
     pub(crate) seed: u64,
     pub(crate) rounds: u64,
-    /// Topics are deleted after some rounds; else the directory begins anew.
+    /// Whether to delete the topics after each workload, instead of restarting on an empty directory.
     pub(crate) delete: bool,
     pub(crate) planted: Option<Planted>,
     pub(crate) java: Option<Java>,
@@ -85,7 +85,7 @@ impl Power {
             };
             let read = era.end(&bootstrap, self.run.java.as_mut(), self.run.delete)?;
             summary.era(told.0, told.1);
-            println!("after round {round}: all {read} records of the last topics are there");
+            println!("after round {round}: all {read} records of the current topics are present");
             if !self.run.delete {
                 broker = self.run.site.renew(broker, &flags)?;
             }
@@ -100,14 +100,14 @@ impl Power {
         java.map_or(Ok(()), |java| java.pause(paused))
     }
 
-    /// The power fails: the broker is gone at once, and with it what was not synced.
+    /// Simulates a power cut: kills the broker, discards unsynced data at random, remounts the disk and verifies it.
     fn cut(&mut self, rng: &mut Rng, broker: Broker) -> Result<Toll, Failure> {
         broker.kill()?;
         self.run.site.forget_memory()?;
         if let Some(mount) = self.mount.take() {
             mount.unmount(&self.run.mountpoint)?;
         }
-        let toll = self.disk.lock().expect("no holder panics").cut(rng);
+        let toll = self.disk.lock().expect("the lock is not poisoned").cut(rng);
         self.mount = Some(Mount::new(&self.disk, &self.run.mountpoint)?);
         self.run.site.verify()?;
         Ok(toll)
@@ -124,9 +124,9 @@ fn report(
     checked: u64,
 ) {
     println!(
-        "round {round}: {flags}; cut after {load} ms: of unsynced blocks {kept} kept, {lost} lost, \
-         {torn} torn, {sizes} sizes lost, of names {names_kept} kept, {names_lost} lost; cut {more} \
-         times more while it started; first answer after {took} ms ({told}); {checked} records read",
+        "round {round}: {flags}; cut after {load} ms: unsynced blocks {kept} kept, {lost} lost, \
+         {torn} torn, {sizes} size changes lost, directory entries {names_kept} kept, {names_lost} lost; cut {more} \
+         more times during startup; first response after {took} ms ({told}); {checked} records read",
         flags = flags.words(),
         load = load.as_millis(),
         kept = toll.blocks_kept,

@@ -1,19 +1,19 @@
-//! What is sent: each record's bytes follow from the run's seed, its writer and its number, so
-//! that whoever reads it can say what it must hold. The Java load makes the same.
+//! Deterministic record values. Each value is derived from the run's seed, the writer and the record number, so any
+//! reader can verify it. The Java load generates the same values.
 
 use crate::rng::Rng;
 
-/// Names a record: which writer sent it, and as which of its records.
+/// The identity of a record: its writer and its sequence number within that writer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Id {
     pub(crate) writer: u32,
     pub(crate) number: u64,
 }
 
-/// Writer and number open every value.
+/// Size of the writer id and record number at the start of every value.
 const HEAD_BYTES: usize = 12;
 
-/// The value of a record: mostly some hundred bytes, now and then some ten thousand.
+/// Returns a record's value: usually a few hundred bytes, occasionally tens of kilobytes.
 pub(crate) fn value(seed: u64, id: Id) -> Vec<u8> {
     let mut rng = Rng::new(seed ^ u64::from(id.writer).rotate_left(40) ^ id.number);
     let length = match rng.below(100) {
@@ -26,7 +26,7 @@ pub(crate) fn value(seed: u64, id: Id) -> Vec<u8> {
     bytes.extend_from_slice(&id.writer.to_be_bytes());
     bytes.extend_from_slice(&id.number.to_be_bytes());
     while bytes.len() < HEAD_BYTES + length {
-        // Half of each word repeats, so that codecs have something to do.
+        // Zero every other byte, so that the data is compressible.
         let word = rng.next() & 0x00ff_00ff_00ff_00ff;
         bytes.extend_from_slice(&word.to_be_bytes());
     }
@@ -34,7 +34,7 @@ pub(crate) fn value(seed: u64, id: Id) -> Vec<u8> {
     bytes
 }
 
-/// Whose record these bytes are, if they are unchanged.
+/// Returns the id of the record with this value, or `None` if the bytes were modified.
 pub(crate) fn identify(seed: u64, bytes: &[u8]) -> Option<Id> {
     let id = Id {
         writer: u32::from_be_bytes(bytes.get(..4)?.try_into().ok()?),
@@ -55,8 +55,8 @@ mod tests {
         };
         let good = value(5, id);
         assert_eq!(identify(5, &good), Some(id));
-        assert_eq!(identify(6, &good), None, "another run's");
-        assert_eq!(identify(5, &good[..good.len() - 1]), None, "cut short");
+        assert_eq!(identify(6, &good), None, "different seed");
+        assert_eq!(identify(5, &good[..good.len() - 1]), None, "truncated");
         for at in 0..good.len() {
             let mut bad = good.clone();
             bad[at] ^= 1;

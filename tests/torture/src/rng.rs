@@ -1,6 +1,6 @@
-//! Seeded random numbers (splitmix64), the same in the Java load: no run needs a clock to differ.
+//! A seeded random number generator (splitmix64), identical to the one in the Java load.
 
-/// A stream of numbers that its seed alone decides.
+/// A pseudo-random generator whose output depends only on its seed.
 #[derive(Debug, Clone)]
 pub(crate) struct Rng(u64);
 
@@ -17,17 +17,17 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// Below `end`, which is not 0.
+    /// Returns a number in `0..end`. `end` must not be 0.
     pub(crate) fn below(&mut self, end: u64) -> u64 {
         self.next() % end
     }
 
-    /// At least `from`, below `end`.
+    /// Returns a number in `from..end`.
     pub(crate) fn between(&mut self, from: u64, end: u64) -> u64 {
         from + self.below(end - from)
     }
 
-    /// True `percent` times of a hundred.
+    /// Returns true with a probability of `percent` in 100.
     pub(crate) fn chance(&mut self, percent: u64) -> bool {
         self.below(100) < percent
     }

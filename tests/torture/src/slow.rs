@@ -1,4 +1,4 @@
-//! What a start that takes long waits for: looked at from outside, many times, while it does.
+//! Diagnoses slow startups by repeatedly sampling the broker process through /proc.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -9,28 +9,28 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// A start that has not answered by then is looked at.
+/// Sampling begins if the broker has not responded after this long.
 const SLOW: Duration = Duration::from_millis(500);
-/// From one look to the next.
+/// Sampling interval.
 const EVERY: Duration = Duration::from_millis(50);
-/// How many different things are counted; the rest is not.
+/// Maximum number of distinct observations. Counting stops when it is reached.
 const KINDS_MAX: usize = 200;
-/// Said of the port when the process has got so far.
-const LISTENED: &str = "its port is listened to";
+/// The observation recorded once the port has a listener.
+const LISTENED: &str = "the port is listening";
 
-/// A start that is watched until it has answered, or is dropped.
+/// A monitor that samples a starting broker until `end` is called or it is dropped.
 #[derive(Debug)]
 pub(crate) struct Watch(Option<Arc<Mutex<Looks>>>);
 
 impl Watch {
-    /// `pid` is the starting process, `data` its directory.
+    /// Starts monitoring process `pid`, whose data directory is `data`.
     pub(crate) fn start(pid: u32, address: SocketAddr, data: &Path) -> Self {
         let looks = Arc::new(Mutex::new(Looks::new(pid, address.port(), data)));
         let watched = Arc::downgrade(&looks);
         std::thread::spawn(move || {
             std::thread::sleep(SLOW);
             while let Some(looks) = watched.upgrade() {
-                looks.lock().expect("no holder panics").look();
+                looks.lock().expect("the lock is not poisoned").look();
                 drop(looks);
                 std::thread::sleep(EVERY);
             }
@@ -38,15 +38,15 @@ impl Watch {
         Self(Some(looks))
     }
 
-    /// Ends it: what was seen, if it took so long that it was looked at.
+    /// Stops monitoring. Returns the diagnostics if the startup was slow enough to be sampled.
     pub(crate) fn end(&mut self) -> Option<String> {
         let looks = self.0.take()?;
-        let looks = looks.lock().expect("no holder panics");
+        let looks = looks.lock().expect("the lock is not poisoned");
         (looks.times > 0).then(|| looks.to_string())
     }
 }
 
-/// All looks at one start.
+/// The aggregated samples of one startup.
 #[derive(Debug)]
 struct Looks {
     pid: u32,
@@ -54,7 +54,7 @@ struct Looks {
     lock: PathBuf,
     times: u32,
     seen: BTreeMap<String, u32>,
-    /// Of each thread: how long it ran, and how long it waited for a core, in milliseconds.
+    /// Run time and CPU wait time of each thread, in milliseconds.
     ran: BTreeMap<String, [u64; 2]>,
 }
 
@@ -93,17 +93,17 @@ impl Looks {
         let inode = fs::metadata(&self.lock).map_or(0, |lock| lock.ino());
         let locks = fs::read_to_string("/proc/locks").unwrap_or_default();
         match locks.lines().find_map(|line| holder(line, inode)) {
-            None => "the directory's lock is free".to_owned(),
-            Some(pid) if pid == self.pid => "the directory's lock is its own".to_owned(),
-            Some(_) => "the directory's lock is another's".to_owned(),
+            None => "the directory lock is free".to_owned(),
+            Some(pid) if pid == self.pid => "the broker holds the directory lock".to_owned(),
+            Some(_) => "another process holds the directory lock".to_owned(),
         }
     }
 
-    /// Who has the port: its listener, or else sockets of connections, by their state.
+    /// Describes the sockets on the broker's port: the listener if there is one, otherwise the connections by state.
     fn sockets(&self) -> BTreeSet<String> {
         let table = fs::read_to_string("/proc/net/tcp").unwrap_or_default();
         let states = table.lines().filter_map(|line| state(line, self.port));
-        let states: BTreeSet<String> = states.map(|s| format!("its port is {s}")).collect();
+        let states: BTreeSet<String> = states.map(|s| format!("the port is {s}")).collect();
         let listened: BTreeSet<String> = states.get(LISTENED).cloned().into_iter().collect();
         match listened.is_empty() {
             true => states,
@@ -136,7 +136,7 @@ impl Looks {
     }
 }
 
-/// The process that has a lock on the file, by a line of `/proc/locks`.
+/// Parses a line of `/proc/locks` and returns the process that holds the lock, if the line is about `inode`.
 fn holder(line: &str, inode: u64) -> Option<u32> {
     let words: Vec<&str> = line.split_whitespace().collect();
     let file = words
@@ -146,7 +146,7 @@ fn holder(line: &str, inode: u64) -> Option<u32> {
     held.then(|| words[file - 1].parse().ok()).flatten()
 }
 
-/// The state of a socket at the port, by a line of `/proc/net/tcp`.
+/// Parses a line of `/proc/net/tcp` and describes the socket's state, if its local port is `port`.
 fn state(line: &str, port: u16) -> Option<String> {
     let words: Vec<&str> = line.split_whitespace().collect();
     let (_, local) = words.get(1)?.split_once(':')?;
@@ -154,15 +154,15 @@ fn state(line: &str, port: u16) -> Option<String> {
         return None;
     }
     Some(match *words.get(3)? {
-        "0A" => "listened to".to_owned(),
-        "01" => format!("that of a connection to {}", words[2]),
+        "0A" => "listening".to_owned(),
+        "01" => format!("used by a connection to {}", words[2]),
         state => format!("in TCP state 0x{state}"),
     })
 }
 
 impl fmt::Display for Looks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "looked at {} times:", self.times)?;
+        write!(f, "sampled {} times:", self.times)?;
         for (what, times) in &self.seen {
             write!(f, "\n    {times} times {what}")?;
         }
@@ -190,7 +190,7 @@ mod tests {
             None
         );
         let listener = "0: 0100007F:4A94 00000000:0000 0A 00000000:00000000 00:00000000";
-        assert_eq!(state(listener, 0x4a94).as_deref(), Some("listened to"));
+        assert_eq!(state(listener, 0x4a94).as_deref(), Some("listening"));
         assert_eq!(state(listener, 0x4a95), None);
     }
 
@@ -198,10 +198,10 @@ mod tests {
     fn a_process_is_looked_at() {
         let mut looks = Looks::new(std::process::id(), 9, Path::new("/nowhere"));
         looks.look();
-        let said = looks.to_string();
-        assert!(said.contains("looked at 1 times"), "{said}");
-        assert!(said.contains(" ran "), "{said}");
-        assert!(said.contains("the directory's lock is free"), "{said}");
+        let report = looks.to_string();
+        assert!(report.contains("sampled 1 times"), "{report}");
+        assert!(report.contains(" ran "), "{report}");
+        assert!(report.contains("the directory lock is free"), "{report}");
     }
 
     #[test]
@@ -211,6 +211,6 @@ mod tests {
         assert_eq!(quick.end(), None);
         let mut slow = Watch::start(std::process::id(), address, Path::new("/nowhere"));
         std::thread::sleep(3 * SLOW);
-        assert!(slow.end().is_some_and(|said| said.contains("looked at")));
+        assert!(slow.end().is_some_and(|report| report.contains("sampled")));
     }
 }

@@ -1,11 +1,11 @@
-//! What all rounds of a run came to.
+//! The summary of all rounds of a run.
 
 use std::fmt;
 use std::time::Duration;
 
 use crate::broker::Recovery;
 
-/// Sums over the rounds that passed.
+/// Totals over the rounds that passed.
 #[derive(Debug, Default)]
 pub(crate) struct Summary {
     pub(crate) rounds: u64,
@@ -43,12 +43,12 @@ impl fmt::Display for Summary {
         let middle = took.len() / 2;
         writeln!(
             f,
-            "{} rounds, {} kills or cuts; {} records acknowledged, {} shown to the reader, {} read back in rounds",
+            "{} rounds, {} kills or power cuts; {} records acknowledged, {} seen by the tail consumer, {} read back in rounds",
             self.rounds, self.kills, self.acknowledged, self.shown, self.checked
         )?;
         write!(
             f,
-            "start to first answer: median {} ms, most {} ms; replayed: median {} KiB, most {} KiB; {} torn tails",
+            "startup to first response: median {} ms, max {} ms; replayed: median {} KiB, max {} KiB; {} torn tails",
             took.get(middle).unwrap_or(&0),
             took.last().unwrap_or(&0),
             replayed.get(middle).unwrap_or(&0),

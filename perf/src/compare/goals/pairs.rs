@@ -1,11 +1,11 @@
-//! The table of goals.
+//! The table of performance goals.
 
 use super::{Figure, Goal, Pair};
 
 const LATENCY: &str = "latency";
 const CONSUME: &str = "produce to consume";
 
-/// All goals.
+/// Returns all goals.
 pub(crate) fn pairs() -> Vec<Pair> {
     [
         durable(),
@@ -21,7 +21,7 @@ pub(crate) fn pairs() -> Vec<Pair> {
     .collect()
 }
 
-/// A percentile of both sides' latency.
+/// Builds a goal on the ratio of a latency percentile between two sides.
 fn part(what: &'static str, side: &'static str, over: &'static str, part: f64, most: f64) -> Pair {
     let figure = Figure::Part(LATENCY, part);
     Pair {
@@ -33,7 +33,7 @@ fn part(what: &'static str, side: &'static str, over: &'static str, part: f64, m
     }
 }
 
-/// The same figure of both sides.
+/// Builds a goal on the ratio of a scalar metric between two sides.
 fn facts(
     what: &'static str,
     side: &'static str,
@@ -51,7 +51,7 @@ fn facts(
     }
 }
 
-/// A figure by itself.
+/// Builds a goal on the absolute value of a scalar metric.
 fn alone(what: &'static str, side: &'static str, name: &'static str, goal: Goal) -> Pair {
     Pair {
         what,
@@ -62,7 +62,7 @@ fn alone(what: &'static str, side: &'static str, name: &'static str, goal: Goal)
     }
 }
 
-/// From produce to consume, over another side's histogram `of`.
+/// Builds a goal on produce-to-consume latency relative to histogram `of` of side `over`.
 fn consume(what: &'static str, over: &'static str, of: &'static str, at: f64, most: f64) -> Pair {
     let figure = Figure::Part(CONSUME, at);
     Pair {
@@ -74,32 +74,32 @@ fn consume(what: &'static str, over: &'static str, of: &'static str, at: f64, mo
     }
 }
 
-/// On stable storage.
+/// Returns the goals for durable produce latency in a closed loop.
 fn durable() -> Vec<Pair> {
     vec![
         part(
-            "acks=all, one client, p50 over raw",
+            "acks=all, one client, p50 vs raw disk",
             "durable",
             "raw",
             0.5,
             1.3,
         ),
         part(
-            "acks=all, one client, p99 over raw",
+            "acks=all, one client, p99 vs raw disk",
             "durable",
             "raw",
             0.99,
             1.3,
         ),
         part(
-            "the same, the broker spins, p50 over raw",
+            "acks=all, one client, --poll spin, p50 vs raw disk",
             "durable-spin",
             "raw",
             0.5,
             1.3,
         ),
         part(
-            "the same, the broker spins, p99 over raw",
+            "acks=all, one client, --poll spin, p99 vs raw disk",
             "durable-spin",
             "raw",
             0.99,
@@ -108,46 +108,46 @@ fn durable() -> Vec<Pair> {
     ]
 }
 
-/// At rates, beside the disk and Kafka.
+/// Returns the goals for durable produce latency at fixed rates, relative to the raw disk and Kafka.
 fn durable_at_rates() -> Vec<Pair> {
     vec![
         part(
-            "5,000/s, p99.9 over raw at that rate",
+            "5,000/s, p99.9 vs raw disk at that rate",
             "at-5000",
             "raw-5000",
             0.999,
             2.0,
         ),
         part(
-            "5,000/s, p99.9 over raw in a closed loop",
+            "5,000/s, p99.9 vs raw disk in a closed loop",
             "at-5000",
             "raw",
             0.999,
             2.0,
         ),
         part(
-            "5,000/s, p99 over Kafka without sync",
+            "5,000/s, p99 vs Kafka without fsync",
             "at-5000",
             "kafka-5000",
             0.99,
             1.0,
         ),
         part(
-            "5,000/s, p99.9 over Kafka without sync",
+            "5,000/s, p99.9 vs Kafka without fsync",
             "at-5000",
             "kafka-5000",
             0.999,
             1.0,
         ),
         part(
-            "at the rate of Kafka with sync, p99 over it",
+            "at the max rate of Kafka with fsync, p99 vs Kafka",
             "at-flushed-rate",
             "kafka-flush",
             0.99,
             0.05,
         ),
         part(
-            "at the rate of Kafka with sync, p99.9 over it",
+            "at the max rate of Kafka with fsync, p99.9 vs Kafka",
             "at-flushed-rate",
             "kafka-flush",
             0.999,
@@ -156,53 +156,53 @@ fn durable_at_rates() -> Vec<Pair> {
     ]
 }
 
-/// From memory.
+/// Returns the latency goals for `write.caching`.
 fn in_memory() -> Vec<Pair> {
     vec![
         part(
-            "write.caching, spin, p50 over TCP",
+            "write.caching, spin, p50 vs TCP",
             "cached-spin",
             "tcp-spin",
             0.5,
             1.5,
         ),
         part(
-            "write.caching, spin, p99 over TCP",
+            "write.caching, spin, p99 vs TCP",
             "cached-spin",
             "tcp-spin",
             0.99,
             2.0,
         ),
         part(
-            "write.caching, spin, p50 over Kafka",
+            "write.caching, spin, p50 vs Kafka",
             "cached-spin",
             "kafka",
             0.5,
             0.5,
         ),
         part(
-            "write.caching, spin, p99 over Kafka",
+            "write.caching, spin, p99 vs Kafka",
             "cached-spin",
             "kafka",
             0.99,
             0.5,
         ),
         consume(
-            "produce to consume, p50 over TCP",
+            "produce to consume, p50 vs TCP",
             "tcp-spin",
             LATENCY,
             0.5,
             2.5,
         ),
         consume(
-            "produce to consume, p99 over TCP",
+            "produce to consume, p99 vs TCP",
             "tcp-spin",
             LATENCY,
             0.99,
             4.0,
         ),
         consume(
-            "produce to consume, p99 over Kafka",
+            "produce to consume, p99 vs Kafka",
             "kafka",
             CONSUME,
             0.99,
@@ -211,7 +211,7 @@ fn in_memory() -> Vec<Pair> {
     ]
 }
 
-/// As much as goes.
+/// Returns the goals for maximum throughput.
 fn rates() -> Vec<Pair> {
     vec![
         alone(
@@ -221,28 +221,28 @@ fn rates() -> Vec<Pair> {
             Goal::AtLeast(100_000.0),
         ),
         facts(
-            "64 clients over Kafka without sync",
+            "64 clients vs Kafka without fsync",
             "clients-64",
             "kafka-64",
             "records/s",
             Goal::AtLeast(2.0),
         ),
         facts(
-            "64 clients over Kafka with sync",
+            "64 clients vs Kafka with fsync",
             "clients-64",
             "kafka-flush-64",
             "records/s",
             Goal::AtLeast(30.0),
         ),
         facts(
-            "batched over discard (this generator)",
+            "batched vs discard (this generator)",
             "batched",
             "discard-batched",
             "records/s",
             Goal::AtLeast(0.9),
         ),
         facts(
-            "batched, CPU a record over Kafka",
+            "batched, CPU per record vs Kafka",
             "batched",
             "kafka-batched",
             "broker CPU us/record",
@@ -251,44 +251,44 @@ fn rates() -> Vec<Pair> {
     ]
 }
 
-/// What producers that are not ours reach, and cost.
+/// Returns the throughput and CPU goals for third-party producers.
 fn clients() -> Vec<Pair> {
     let reaches = |what, side, over| facts(what, side, over, "records/s", Goal::AtLeast(0.9));
     let costs =
         |what, side, over| facts(what, side, over, "broker CPU us/record", Goal::AtMost(0.25));
     vec![
         reaches(
-            "batched by librdkafka over discard",
+            "batched by librdkafka vs discard",
             "librdkafka",
             "librdkafka-discard",
         ),
         costs(
-            "librdkafka, CPU a record over Kafka",
+            "librdkafka, CPU per record vs Kafka",
             "librdkafka",
             "librdkafka-kafka",
         ),
         reaches(
-            "batched by the Java client over discard",
+            "batched by the Java client vs discard",
             "java",
             "java-discard",
         ),
-        costs("Java client, CPU a record over Kafka", "java", "java-kafka"),
+        costs("Java client, CPU per record vs Kafka", "java", "java-kafka"),
     ]
 }
 
-/// Of what loopback and disk can do.
+/// Returns the goals for consumer throughput, relative to loopback and disk bandwidth.
 fn reads() -> Vec<Pair> {
     let at_least = Goal::AtLeast(0.8);
     vec![
         facts(
-            "consume from memory over loopback, MB/s",
+            "consume from memory vs loopback, MB/s",
             "reader",
             "loopback",
             "read MB/s",
             at_least,
         ),
         facts(
-            "consume from the disk over direct reads, MB/s",
+            "consume from disk vs direct reads, MB/s",
             "cold-reader",
             "direct-reads",
             "read MB/s",
@@ -297,18 +297,18 @@ fn reads() -> Vec<Pair> {
     ]
 }
 
-/// One thing beside another, and a start.
+/// Returns the goals for interference between workloads, cross-shard latency and startup.
 fn beside() -> Vec<Pair> {
     vec![
         part(
-            "1000 partitions over 1, p99",
+            "1000 partitions vs 1, p99",
             "partitions-1000",
             "partitions-1",
             0.99,
             1.5,
         ),
         part(
-            "beside a backfill over without, p99",
+            "with backfill vs without, p99",
             "backfill",
             "no-backfill",
             0.99,
@@ -324,17 +324,17 @@ fn beside() -> Vec<Pair> {
         alone(
             "exec to the first ApiVersions, ms",
             "start",
-            "to the first answer, ms",
+            "time to first response, ms",
             Goal::AtMost(20.0),
         ),
         alone(
-            "resident when idle, one shard, MB",
+            "idle RSS, one shard, MB",
             "start",
             "resident MB",
             Goal::AtMost(20.0),
         ),
         part(
-            "rolling and deleting over quiet, p99",
+            "with segment rolls and retention vs without, p99",
             "rolling",
             "quiet",
             0.99,

@@ -1,4 +1,4 @@
-//! What is measured in each round.
+//! The scenarios that `compare` measures in each round.
 
 use super::Side;
 use crate::frames::Shape;
@@ -8,11 +8,11 @@ use crate::suite::{Beside, Client, Core, On, Own, ROLLING, Work, Workload};
 
 const POWER: &str = "power loss";
 const KILL: &str = "kill -9, not power loss";
-const NOTHING: &str = "nothing is kept";
+const NOTHING: &str = "n/a (nothing is stored)";
 const CACHING: &[(&str, &str)] = &[("write.caching", "true")];
 const FLUSHED: &[(&str, &str)] = &[("flush.messages", "1")];
 const OLD_MIB: u64 = 256;
-/// All of it fits the broker's memory.
+/// A backfill that fits entirely in the broker's memory.
 const IN_MEMORY: Beside = Beside::Backfill {
     mib: OLD_MIB,
     from_disk: false,
@@ -21,7 +21,8 @@ const ON_DISK: Beside = Beside::Backfill {
     mib: OLD_MIB,
     from_disk: true,
 };
-/// A broker that keeps little of it: an eighth for reads of old data, three for the tail.
+/// A broker that caches little of the backfill: an eighth of its memory is for cold reads and three eighths for the
+/// tail.
 const SMALL: Own = Own {
     shards: 1,
     on: Core::Broker,
@@ -29,7 +30,7 @@ const SMALL: Own = Own {
     flags: &["--memory", "64MiB"],
 };
 
-/// All sides, in the order of a round. `flushed_rate`: what a Kafka that syncs each message keeps up with.
+/// Returns all sides in round order. `flushed_rate` is the highest rate that Kafka sustains with `flush.messages=1`.
 pub(crate) fn sides(flushed_rate: u64) -> Vec<Side> {
     [
         latencies(),
@@ -104,12 +105,12 @@ fn flushed(workload: Workload) -> Workload {
     }
 }
 
-/// One request after the other, and at rates.
+/// Returns the latency scenarios, in a closed loop and at fixed rates.
 fn latencies() -> Vec<Side> {
     vec![
         side(
             "raw",
-            "4 KiB O_DIRECT write + fdatasync on the broker's core, the client's spinning",
+            "4 KiB O_DIRECT write + fdatasync on the broker's core, client core busy-polling",
             POWER,
             Work::RawDisk { on: Core::Broker },
         ),
@@ -121,25 +122,25 @@ fn latencies() -> Vec<Side> {
         ),
         side(
             "durable-spin",
-            "acks=all, closed loop, the broker spins",
+            "acks=all, closed loop, broker busy-polls",
             POWER,
             Work::Spinning(plain()),
         ),
         side(
             "tcp-spin",
-            "TCP round trip, spinning",
+            "TCP round trip, busy-polling",
             NOTHING,
             Work::RoundTrip { wait: Wait::Spin },
         ),
         side(
             "cached-spin",
-            "write.caching, --staging-dir /dev/shm, closed loop, spin, one reader",
+            "write.caching, --staging-dir /dev/shm, closed loop, spin, one consumer",
             KILL,
             Work::Spinning(cached()),
         ),
         side(
             "kafka",
-            "Kafka, closed loop, one reader",
+            "Kafka, closed loop, one consumer",
             KILL,
             Work::Kafka(Workload {
                 tail_readers: 1,
@@ -154,7 +155,7 @@ fn latencies() -> Vec<Side> {
         ),
         side(
             "raw-5000",
-            "O_DIRECT write of what is due + fdatasync, 5,000/s",
+            "group commit with O_DIRECT write + fdatasync, 5,000/s",
             POWER,
             Work::RawDiskAt { rate: 5000 },
         ),
@@ -167,7 +168,7 @@ fn latencies() -> Vec<Side> {
     ]
 }
 
-/// A load on a Kafka that syncs each message.
+/// Returns a workload at `rate` with `flush.messages=1`.
 pub(crate) fn flushed_at(rate: u64) -> Workload {
     flushed(Workload::at(rate))
 }
@@ -176,20 +177,20 @@ fn at_flushed_rate(rate: u64) -> Vec<Side> {
     vec![
         side(
             "at-flushed-rate",
-            "acks=all, at the rate that Kafka keeps up with if it syncs each message",
+            "acks=all, at the max rate of Kafka with flush.messages=1",
             POWER,
             Work::Load(Workload::at(rate)),
         ),
         side(
             "kafka-flush",
-            "Kafka, flush.messages=1, at that rate",
+            "Kafka, flush.messages=1, at its max rate",
             POWER,
             Work::Kafka(flushed_at(rate)),
         ),
     ]
 }
 
-/// As much as goes.
+/// Returns the maximum-throughput scenarios.
 fn throughputs() -> Vec<Side> {
     vec![
         side(
@@ -212,26 +213,26 @@ fn throughputs() -> Vec<Side> {
         ),
         side(
             "batched",
-            "64 records a batch",
+            "64 records per batch",
             POWER,
             Work::Load(batched()),
         ),
         side(
             "discard-batched",
-            "discard, 64 records a batch",
+            "discard, 64 records per batch",
             NOTHING,
             Work::Discard(batched()),
         ),
         side(
             "kafka-batched",
-            "Kafka, 64 records a batch",
+            "Kafka, 64 records per batch",
             KILL,
             Work::Kafka(batched()),
         ),
     ]
 }
 
-/// Producers that are not ours.
+/// Returns the scenarios with third-party producers.
 fn clients() -> Vec<Side> {
     let row = |name, title, survives, client, on| {
         side(name, title, survives, Work::Client { client, on })
@@ -271,7 +272,7 @@ fn clients() -> Vec<Side> {
     ]
 }
 
-/// From memory and from the disk.
+/// Returns the consumer scenarios, from memory and from disk.
 fn reads() -> Vec<Side> {
     let alone = |beside| Workload {
         connections: 0,
@@ -281,19 +282,19 @@ fn reads() -> Vec<Side> {
     vec![
         side(
             "reader",
-            "one reader of 256 MiB from memory",
+            "one consumer reading 256 MiB from memory",
             NOTHING,
             Work::Load(alone(IN_MEMORY)),
         ),
         side(
             "loopback",
-            "a stream over the loopback, both sides spin",
+            "loopback TCP stream, both sides busy-poll",
             NOTHING,
             Work::Loopback,
         ),
         side(
             "cold-reader",
-            "one reader of 256 MiB from the disk, --memory 64MiB",
+            "one consumer reading 256 MiB from the disk, --memory 64MiB",
             NOTHING,
             Work::Own {
                 start: SMALL,
@@ -302,14 +303,14 @@ fn reads() -> Vec<Side> {
         ),
         side(
             "direct-reads",
-            "O_DIRECT reads of a MiB",
+            "O_DIRECT reads of 1 MiB",
             NOTHING,
             Work::DirectReads,
         ),
     ]
 }
 
-/// One thing beside another, and a start.
+/// Returns the scenarios for interference between workloads, cross-shard latency and startup.
 fn interferences() -> Vec<Side> {
     vec![
         side(
@@ -338,7 +339,7 @@ fn interferences() -> Vec<Side> {
         ),
         side(
             "backfill",
-            "2,000/s beside a reader of 256 MiB from the disk, --memory 64MiB",
+            "2,000/s with a consumer reading 256 MiB from the disk, --memory 64MiB",
             POWER,
             Work::Own {
                 start: SMALL,
@@ -350,7 +351,7 @@ fn interferences() -> Vec<Side> {
         ),
         side(
             "hop",
-            "half of a call from shard to shard, spinning",
+            "cross-shard call, one way, busy-polling",
             NOTHING,
             Work::Hop,
         ),
@@ -362,7 +363,7 @@ fn interferences() -> Vec<Side> {
         ),
         side(
             "rolling",
-            "40 MB/s, segments of 16 MiB, retention of 16 MiB a partition",
+            "40 MB/s, segments of 16 MiB, retention of 16 MiB per partition",
             POWER,
             Work::Load(Workload {
                 configs: ROLLING,
@@ -370,6 +371,6 @@ fn interferences() -> Vec<Side> {
                 ..steady()
             }),
         ),
-        side("start", "exec to the first answer", NOTHING, Work::Start),
+        side("start", "exec to first response", NOTHING, Work::Start),
     ]
 }

@@ -1,4 +1,4 @@
-//! The client that creates, deletes and changes topics, deletes records and asks for offsets.
+//! The admin client: creates, deletes and alters topics, deletes records and lists offsets.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -62,7 +62,7 @@ pub(super) async fn carry_out(broker: &Broker, client: &Rc<Client>, command: &Co
         | Command::ReadKeyed(_)
         | Command::Group(_)
         | Command::Transact(_) => {
-            unreachable!("the other clients' part")
+            unreachable!("not an admin command")
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Consumers: they fetch by offset, park, and follow the leader epochs.
+//! Simulated consumers, which fetch by offset, long-poll and track leader epochs.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -24,7 +24,7 @@ use crate::facts::Facts;
 use crate::history::{CONSUMERS, Fetch, From, PRODUCERS};
 use crate::world::Shared;
 
-/// The consumer that goes on with a fetch session; the others have none.
+/// The index of the only consumer that uses a fetch session.
 const IN_SESSION: u8 = PRODUCERS + CONSUMERS - 1;
 
 pub(super) async fn fetch(broker: &Broker, client: &Rc<Client>, fetch: &Fetch) {
@@ -94,7 +94,7 @@ pub(super) async fn fetch(broker: &Broker, client: &Rc<Client>, fetch: &Fetch) {
     world.tell(Event::FetchEnded { fetch: id, refused });
 }
 
-/// Where it wants to read: partition, offset, epoch of the record before.
+/// Returns the fetch positions as (partition, offset, leader epoch of the previous record).
 fn wanted(client: &Client, fetch: &Fetch, topic: &Topic) -> Vec<(Tp, i64, i32)> {
     let world = client.world();
     let count = u8::try_from(topic.partitions).unwrap_or(u8::MAX);
@@ -112,7 +112,8 @@ fn wanted(client: &Client, fetch: &Fetch, topic: &Topic) -> Vec<(Tp, i64, i32)> 
     places.map(want).collect()
 }
 
-/// What the records keep alive: whole buffers where they are slices of this shard's.
+/// Returns the memory that the fetched records keep alive. A slice of one of this shard's buffers counts as the whole
+/// buffer.
 fn kept_bytes(outcome: &FetchOutcome) -> usize {
     let slices = outcome.partitions.iter().flat_map(|part| &part.records);
     let mut buffers = BTreeMap::new();
@@ -124,7 +125,7 @@ fn kept_bytes(outcome: &FetchOutcome) -> usize {
     buffers.values().sum()
 }
 
-/// The last byte of the reply leaves the broker when the consumer has taken it.
+/// Simulates a slow reader by holding the response and its memory reservation for `takes_ms`.
 fn take_slowly(client: &Rc<Client>, outcome: &FetchOutcome, held: HeldReply, takes_ms: u32) {
     let parts = outcome.partitions.iter();
     let records: Vec<Bytes> = parts.flat_map(|part| part.records.clone()).collect();
@@ -139,7 +140,7 @@ fn take_slowly(client: &Rc<Client>, outcome: &FetchOutcome, held: HeldReply, tak
     .detach();
 }
 
-/// A fetch without a session.
+/// Builds a fetch request without a session.
 pub(crate) fn request(
     wants: &[(Tp, i64, i32)],
     bytes_max: i32,
@@ -167,7 +168,7 @@ pub(crate) fn request(
     }
 }
 
-/// Moves the consumer on, or back to where its log and the broker's part.
+/// Advances the consumer's position, or resets it after log divergence or an out-of-range offset.
 fn follow(client: &Client, world: &Shared, fetched: &Fetched) {
     let mut positions = client.positions.borrow_mut();
     let position = positions.entry(fetched.tp).or_insert((0, -1));
@@ -211,8 +212,8 @@ fn told(
     })
 }
 
-/// Takes what was read apart and finds out whose batches these are. Every byte that a client sent
-/// and that the topic's configuration does not have rewritten is compared.
+/// Parses fetched data and matches each batch to the one that a client sent. Compares every byte that the topic's
+/// configuration does not rewrite.
 pub(crate) fn parse(facts: &Facts, tp: Tp, records: &[Bytes]) -> Result<Vec<Found>, String> {
     let bytes: Bytes = match records {
         [] => return Ok(Vec::new()),
@@ -221,19 +222,19 @@ pub(crate) fn parse(facts: &Facts, tp: Tp, records: &[Bytes]) -> Result<Vec<Foun
     };
     let mut all = Vec::new();
     for found in batches(&bytes) {
-        let found = found.map_err(|error| format!("{tp:?}: what was read is no batch: {error}"))?;
+        let found = found.map_err(|error| format!("{tp:?}: fetched data is not a valid batch: {error}"))?;
         let body = bytes.slice(found.range);
         let header = found.header;
         let at = header.base_offset;
         let batch = match facts.by_crc(header.crc) {
             Some((batch, sent)) if sent.get(17..) == body.get(17..) => batch,
             _ => rewritten(facts, &body, &header)
-                .ok_or_else(|| format!("{tp:?}: nobody sent the batch that was read at {at}"))?,
+                .ok_or_else(|| format!("{tp:?}: the batch fetched at offset {at} was never produced"))?,
         };
-        let sent = facts.batches.get(batch).ok_or("a number of no batch")?;
+        let sent = facts.batches.get(batch).ok_or("unknown batch id")?;
         if sent.tp != tp {
             return Err(format!(
-                "{tp:?}: the batch read at {at} was sent to {:?}",
+                "{tp:?}: the batch fetched at offset {at} was produced to {:?}",
                 sent.tp
             ));
         }
@@ -250,7 +251,7 @@ pub(crate) fn parse(facts: &Facts, tp: Tp, records: &[Bytes]) -> Result<Vec<Foun
     Ok(all)
 }
 
-/// The batch that a rewritten one was: compressed, or with the broker's time.
+/// Identifies the original of a batch that the broker recompressed or stamped with LogAppendTime.
 fn rewritten(facts: &Facts, body: &[u8], header: &BatchHeader) -> Option<usize> {
     if !crc_is_valid(body) {
         return None;

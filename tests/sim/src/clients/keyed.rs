@@ -1,5 +1,4 @@
-//! The clients of the compacted topic. Each record says in a header which one it is, so that a
-//! tombstone can be told from another.
+//! Clients of the compacted topic. Each record has a unique ID in a header, so that tombstones can be distinguished.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -34,7 +33,7 @@ pub(super) async fn produce(broker: &Broker, client: &Rc<Client>, produce: &Prod
         let id = world.keyed_ids.replace(world.keyed_ids.get() + 1);
         let is_tombstone =
             produce.tombstones > 0 && (id + index).is_multiple_of(u64::from(produce.tombstones));
-        let filler = u8::try_from(id % 251 + 1).expect("below");
+        let filler = u8::try_from(id % 251 + 1).expect("value fits");
         let value = (!is_tombstone).then(|| vec![filler; usize::from(produce.bytes)]);
         let key = format!("key-{key}").into_bytes();
         builder.push(NewRecord {
@@ -80,8 +79,8 @@ pub(super) async fn read(broker: &Broker, client: &Rc<Client>, read: &ReadKeyed)
     }
 }
 
-/// Reads from an offset until nothing more is there. `None`: something that was read is wrong, and
-/// was said.
+/// Reads a partition from `from` to its end. Returns `None` if the fetched data is invalid, after reporting it to the
+/// model.
 pub(crate) async fn scan(
     broker: &Broker,
     world: &Shared,
@@ -122,15 +121,15 @@ pub(crate) async fn scan(
     }
 }
 
-/// Takes what was read apart.
+/// Parses fetched batches and appends their records to `read`.
 fn take(read: &mut KeyedRead, records: &[Bytes]) -> Result<(), String> {
     let bytes = records.concat();
     for batch in batches(&bytes) {
-        let batch = batch.map_err(|error| format!("what was read is no batch: {error}"))?;
+        let batch = batch.map_err(|error| format!("fetched data is not a valid batch: {error}"))?;
         let (header, body) = (batch.header, &bytes[batch.range]);
         let base = header.base_offset;
         if !crc_is_valid(body) || header.next_offset() <= read.upto {
-            return Err(format!("the batch at {base} is not where it belongs"));
+            return Err(format!("the batch at {base} has an invalid CRC or ends before the fetch offset"));
         }
         let wrong = |error: &dyn std::fmt::Display| format!("the batch at {base}: {error}");
         let mut workspace = Workspace::new();
@@ -142,7 +141,7 @@ fn take(read: &mut KeyedRead, records: &[Bytes]) -> Result<(), String> {
             let mut headers = record.headers;
             let id = headers.find(|header| header.key == NAME);
             let id = id.and_then(|header| header.value?.try_into().ok());
-            let id = id.ok_or_else(|| wrong(&"a record of nobody's"))?;
+            let id = id.ok_or_else(|| wrong(&"record has no id header"))?;
             if offset >= read.upto {
                 read.found.push(KeyedFound {
                     offset,

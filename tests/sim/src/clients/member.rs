@@ -1,5 +1,4 @@
-//! Members of groups. Each remembers what it was told over restarts of the broker, as a consumer
-//! does.
+//! Simulated group members. Like real consumers, they keep their membership state across broker restarts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -17,26 +16,26 @@ use super::{Client, name};
 use crate::event::Event;
 use crate::groups::{Act, GroupStep, Protocol, TOPIC, read_offsets};
 
-/// The shortest that a broker allows.
+/// The minimum session timeout that the broker allows.
 const SESSION_MS: i32 = 6_000;
 const REBALANCE_MS: i32 = 400;
 
-/// What a member was told.
+/// A member's view of its group membership.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Membership {
-    /// Empty before it joins.
+    /// The member ID; empty before the member joins.
     id: String,
-    /// Of the group when it was given what it has; 0 if it has to join.
+    /// The generation or member epoch of the current assignment; 0 if the member must join.
     epoch: i32,
     owned: BTreeSet<i32>,
-    /// How often it has begun anew, and how often it has committed.
+    /// The number of times the member has reset its identity. The next field counts its offset commits.
     lives: u32,
     commits: usize,
 }
 
 pub(super) type Memberships = BTreeMap<Protocol, Membership>;
 
-/// One step of a member.
+/// The context for executing one member step.
 struct Turn<'a> {
     broker: &'a Broker,
     client: &'a Rc<Client>,
@@ -62,7 +61,7 @@ pub(super) async fn carry_out(broker: &Broker, client: &Rc<Client>, step: GroupS
         Act::Beat => turn.beat_consumer().await,
         Act::Commit => turn.commit(0).await,
         Act::CommitLate if step.protocol == Protocol::Classic => turn.commit(1).await,
-        // An epoch before is taken for what the member has had since.
+        // Skipped for KIP-848, which accepts an older epoch for partitions that the member has owned since then.
         Act::CommitLate => {}
         Act::Read => drop(read_offsets(broker, &client.world(), step.protocol).await),
         Act::Leave => turn.leave().await,
@@ -88,7 +87,7 @@ impl Turn<'_> {
         change(memberships.entry(self.protocol).or_default());
     }
 
-    /// Has nothing any more, and is nobody.
+    /// Releases all partitions and discards the member ID.
     fn begin_anew(&self) {
         self.release();
         self.set(|member| {
@@ -108,7 +107,7 @@ impl Turn<'_> {
         });
     }
 
-    /// It has these from now on.
+    /// Records a new assignment and reports it to the model.
     fn take(&self, floor: i32, epoch: i32, owned: BTreeSet<i32>) {
         let world = self.client.world();
         world.told.borrow_mut().reach(self.protocol, epoch);
@@ -147,7 +146,7 @@ impl Turn<'_> {
                 _ => return,
             }
         }
-        // Eager: who joins has given up everything.
+        // Eager rebalancing: revoke all partitions before rejoining.
         self.release();
         let floor = self.client.world().told.borrow().epoch(self.protocol);
         if let Some(joined) = self.join_classic().await {
@@ -189,7 +188,7 @@ impl Turn<'_> {
         let mut assignments = Vec::new();
         let members = joined.members.len();
         for (at, member) in joined.members.iter().enumerate() {
-            let all = 0..u8::try_from(self.topic.partitions).expect("few");
+            let all = 0..u8::try_from(self.topic.partitions).expect("value fits");
             let share: Vec<u8> = all.filter(|it| usize::from(*it) % members == at).collect();
             assignments.push((member.member.clone(), Bytes::from(share)));
         }
@@ -256,7 +255,7 @@ impl Turn<'_> {
         }
     }
 
-    /// Commits the next offset of a partition, in a generation that is over by `late`.
+    /// Commits the next offset for one owned partition, using a generation that is `late` behind the current one.
     async fn commit(&self, late: i32) {
         let member = self.has();
         let epoch = member.epoch - late;

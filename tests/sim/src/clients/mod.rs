@@ -1,5 +1,4 @@
-//! The clients: each a connection that does one thing after the other, and what it remembers over
-//! restarts of the broker.
+//! The simulated clients. Each runs commands sequentially on one connection and keeps its state across broker restarts.
 
 mod admin;
 mod consumer;
@@ -26,7 +25,7 @@ pub(crate) use keyed::scan;
 use producer::Stream;
 use session::Session;
 
-/// The order of a connection: its answers come as its requests went.
+/// A sequencer that delivers a connection's responses in request order.
 #[derive(Debug, Default)]
 struct Answers {
     asked: Cell<u64>,
@@ -35,18 +34,18 @@ struct Answers {
 }
 
 impl Answers {
-    /// A new connection.
+    /// Resets the sequence for a new connection.
     fn begin(&self) {
         self.asked.set(0);
         self.taken.set(0);
     }
 
-    /// The turn of the request that is sent now.
+    /// Returns the sequence number for the next request.
     fn ask(&self) -> u64 {
         self.asked.replace(self.asked.get() + 1)
     }
 
-    /// Waits until everything asked before has been answered. False: the connection is over.
+    /// Waits until all requests before `turn` have been answered. Returns false if the connection has closed.
     async fn turn(&self, turn: u64, is_over: impl Fn() -> bool) -> bool {
         loop {
             let rung = self.bell.notified();
@@ -66,30 +65,30 @@ impl Answers {
     }
 }
 
-/// A client.
+/// A simulated client.
 pub(crate) struct Client {
     pub(crate) index: u8,
     world: RefCell<Weak<Shared>>,
     queue: RefCell<VecDeque<Command>>,
-    /// Streams whose unanswered batches are to be sent again.
+    /// Partitions whose unacknowledged batches must be resent.
     retries: RefCell<VecDeque<Tp>>,
     pub(crate) bell: Notify,
-    /// The number of its connection: what an older one brings in does not reach it.
+    /// The current connection's number. Responses on older connections are not delivered.
     connection: Cell<u64>,
-    /// The last one broke, and there is no other yet.
+    /// Whether the connection broke and has not been replaced yet.
     wants_connection: Cell<bool>,
-    /// How often it has gone to the next shard.
+    /// The number of times the client has moved to the next shard.
     hops: Cell<u16>,
     busy: Cell<bool>,
     sent: Cell<u64>,
     answers: Answers,
-    /// Replies that it has not taken yet.
+    /// The number of responses that the client has not finished reading.
     unread: Cell<u32>,
     streams: RefCell<BTreeMap<Tp, Stream>>,
-    /// The next offset, and the epoch of the record before it.
+    /// Per partition, the next offset to fetch and the leader epoch of the previous record.
     positions: RefCell<BTreeMap<Tp, (i64, i32)>>,
     session: RefCell<Session>,
-    /// How far the compacted topic reaches, as this client has seen it.
+    /// The highest high watermark that this client has seen for each partition of the compacted topic.
     keyed_end: RefCell<BTreeMap<Tp, i64>>,
     memberships: RefCell<member::Memberships>,
     transactional: RefCell<transactional::Producers>,
@@ -130,10 +129,10 @@ impl Client {
         self.world
             .borrow()
             .upgrade()
-            .expect("the world outlives its clients")
+            .expect("the shared state outlives the clients")
     }
 
-    /// Where its connection is.
+    /// Returns the shard that the client is connected to.
     pub(crate) fn shard(&self, shards: u16) -> u16 {
         (u16::from(self.index) + self.hops.get()) % shards
     }
@@ -143,14 +142,14 @@ impl Client {
     }
 
     pub(crate) fn push(&self, command: Command) {
-        // A client that waits for a slow broker puts off no more than this.
+        // Drop commands once the queue is full, so that a slow broker does not build up a backlog.
         if self.queue.borrow().len() < 8 {
             self.queue.borrow_mut().push_back(command);
             self.bell.notify_one();
         }
     }
 
-    /// Its connection breaks. What was sent on it goes on, and nobody hears how it ends.
+    /// Breaks the connection. The broker keeps processing in-flight requests, but their responses are lost.
     pub(crate) fn disconnected(&self) {
         self.connection.set(self.connection.get() + 1);
         self.hops.set(self.hops.get() + 1);
@@ -165,7 +164,7 @@ impl Client {
         self.wants_connection.get()
     }
 
-    /// The broker has started anew: nothing is left of what was sent before.
+    /// Handles a broker restart, which discards all in-flight requests.
     pub(crate) fn restarted(&self) {
         self.connection.set(self.connection.get() + 1);
         for stream in self.streams.borrow_mut().values_mut() {
@@ -174,7 +173,7 @@ impl Client {
         self.reconnected();
     }
 
-    /// A new connection: what was not answered on the old one never is.
+    /// Handles a new connection. Requests pending on the old connection never get a response.
     pub(crate) fn reconnected(&self) {
         self.wants_connection.set(false);
         self.busy.set(false);
@@ -190,7 +189,7 @@ impl Client {
         }
     }
 
-    /// Whether nothing is left to do and nothing to be answered.
+    /// Returns whether the client has no queued commands and no pending requests.
     pub(crate) fn is_idle(&self) -> bool {
         !self.busy.get()
             && !self.wants_connection.get()
@@ -198,7 +197,7 @@ impl Client {
             && self.streams.borrow().values().all(Stream::is_idle)
     }
 
-    /// What it waits for, for messages.
+    /// Describes the client's pending work, for failure messages.
     pub(crate) fn waits_for(&self) -> String {
         format!(
             "client {}: busy {}, {} queued, streams {:?}",
@@ -209,7 +208,7 @@ impl Client {
         )
     }
 
-    /// A topic by its slot's name, as this shard's image has it now.
+    /// Looks up the topic for `slot` in this shard's metadata image and reports it to the model.
     fn topic(&self, broker: &Broker, slot: u8) -> Option<Arc<Topic>> {
         let topic = broker.image().topic(&name(slot)).cloned()?;
         self.world().tell(Event::Met(topic.clone()));
@@ -221,7 +220,7 @@ impl Client {
     }
 }
 
-/// The name of a topic.
+/// Returns the topic name for `slot`.
 pub(crate) fn name(slot: u8) -> String {
     format!("t{slot}")
 }
@@ -230,7 +229,7 @@ fn tp_of(topic: &Topic, partition: u8) -> Tp {
     (topic.id, i32::from(partition) % topic.partitions)
 }
 
-/// Whether the command comes to anything: the topic that it is about may not be there.
+/// Returns whether the command results in a request, which it does not if its topic is missing.
 fn asks_broker(broker: &Broker, command: &Command) -> bool {
     let slot = match command {
         Command::Produce(produce) => produce.topic,
@@ -246,13 +245,14 @@ fn asks_broker(broker: &Broker, command: &Command) -> bool {
     broker.image().topic(&name(slot)).is_some()
 }
 
-/// A client's connection: one command after the other. A produce is done once its order is fixed.
+/// Runs a client's commands in order on one connection. The next command starts as soon as a produce has been ordered,
+/// without waiting for its response.
 pub(crate) async fn serve(broker: Broker, client: Rc<Client>) {
     let connection = client.connection.get();
     loop {
         let rung = client.bell.notified();
         if client.connection.get() != connection {
-            // Whoever has the next one is to hear what this one was woken for.
+            // Pass the wakeup on to the task that serves the new connection.
             client.bell.notify_one();
             return;
         }
@@ -283,7 +283,7 @@ pub(crate) async fn serve(broker: Broker, client: Rc<Client>) {
             Command::Transact(step) => transactional::carry_out(&broker, &client, *step).await,
             Command::Group(step) => member::carry_out(&broker, &client, *step).await,
             other => {
-                assert_eq!(client.index, ADMIN, "only one client administrates");
+                assert_eq!(client.index, ADMIN, "only the admin client runs admin commands");
                 admin::carry_out(&broker, &client, other).await;
             }
         }

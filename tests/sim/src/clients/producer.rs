@@ -1,7 +1,6 @@
-//! Producers. One without idempotence sends each batch once. An idempotent one keeps what was not
-//! acknowledged, at most five batches a partition, and sends it again in order, as the Java client
-//! does; a sequence that the broker cannot have (a power cut took a write-cached tail) makes it
-//! raise its epoch.
+//! Simulated producers. A non-idempotent producer sends each batch once. An idempotent producer keeps up to five
+//! unacknowledged batches per partition and resends them in order, like the Java client. It bumps its epoch if the
+//! broker has lost earlier sequences, which happens when a power loss discards a write-cached tail.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -24,32 +23,32 @@ const IN_FLIGHT_MAX: usize = 5;
 const TIMEOUT: Duration = Duration::from_millis(500);
 const BACKOFF: Duration = Duration::from_millis(4);
 
-/// A batch that is not acknowledged.
+/// An unacknowledged batch.
 #[derive(Debug)]
 struct Pending {
     batch: BatchId,
     sequence: i32,
-    /// It may be in the log: it was sent, and no answer has said that it was refused.
+    /// Whether the batch may be in the log: it was sent, and no response has rejected it.
     unsure: bool,
 }
 
-/// What an idempotent producer knows of one partition.
+/// An idempotent producer's state for one partition.
 #[derive(Debug)]
 pub(super) struct Stream {
     id: i64,
     epoch: i16,
     next_sequence: i32,
-    /// Not acknowledged, in order.
+    /// Unacknowledged batches, in sequence order.
     pending: VecDeque<Pending>,
-    /// Acknowledged last in this epoch, in order: with what is pending, as many as a broker has to
-    /// remember, to be sent again on purpose. Each with its sequence and its offset.
+    /// The most recently acknowledged batches of this epoch, in order, as (batch, sequence, offset). Together with the
+    /// pending batches they form the broker's deduplication window, which is deliberately resent.
     acknowledged: VecDeque<(BatchId, i32, i64)>,
     in_flight: usize,
-    /// Sent on connections that broke, and still on their way in the broker.
+    /// The number of batches sent on broken connections that the broker is still processing.
     strays: usize,
     failed: bool,
-    /// The sequences are to begin anew, once no pending batch may be in the log: under a new
-    /// number a batch would be taken twice.
+    /// Whether to bump the epoch and restart sequences. This waits until no pending batch can be in the log, because a
+    /// batch resent with a new sequence would be duplicated.
     raise_epoch: bool,
 }
 
@@ -72,26 +71,26 @@ impl Stream {
         self.in_flight == 0 && self.pending.is_empty()
     }
 
-    /// Whether there is something to send again.
+    /// Handles a lost connection. Returns whether there are batches to resend.
     pub(super) fn connection_lost(&mut self) -> bool {
         self.lose_sight();
         self.failed = true;
         self.settle()
     }
 
-    /// What is on its way goes on, and nobody hears how it ends.
+    /// Marks the in-flight batches as orphaned: the broker still processes them, but their responses are lost.
     pub(super) fn lose_sight(&mut self) {
         self.strays += self.in_flight;
         self.in_flight = 0;
     }
 
-    /// The broker that they were on their way in is gone.
+    /// Clears the in-flight and orphaned counts after the broker process has exited.
     pub(super) fn nothing_strays(&mut self) {
         self.in_flight = 0;
         self.strays = 0;
     }
 
-    /// Whether everything is answered and something is to be sent again.
+    /// Clears the failure flag if the partition is idle. Returns whether batches need resending and none are in flight.
     fn settle(&mut self) -> bool {
         if self.is_idle() {
             self.failed = false;
@@ -99,7 +98,7 @@ impl Stream {
         self.failed && self.in_flight == 0
     }
 
-    /// Begins the sequences anew if that is due and nothing stands in its way.
+    /// Bumps the epoch and renumbers the pending batches, if requested and no pending batch can be in the log.
     fn renew(&mut self, records: impl Fn(BatchId) -> usize) {
         let on_its_way = self.in_flight + self.strays > 0;
         let unsure = on_its_way || self.pending.iter().any(|pending| pending.unsure);
@@ -111,19 +110,19 @@ impl Stream {
         self.acknowledged.clear();
         for pending in &mut self.pending {
             pending.sequence = self.next_sequence;
-            self.next_sequence += i32::try_from(records(pending.batch)).expect("few");
+            self.next_sequence += i32::try_from(records(pending.batch)).expect("value fits");
         }
         self.raise_epoch = false;
     }
 }
 
-/// One batch of a request.
+/// One batch of a produce request.
 struct Part {
     batch: BatchId,
     sequence: Option<(i64, i16, i32)>,
-    /// Its answer belongs to the stream's pending batches.
+    /// Whether the batch counts as in flight, so that its response updates the pending batches.
     counted: bool,
-    /// It was acknowledged there, and the broker has to remember it.
+    /// For a deliberate duplicate, the offset at which it was first acknowledged. The broker must return it again.
     remembered_at: Option<i64>,
 }
 
@@ -203,7 +202,7 @@ async fn next_part(
     }
     let sequence = stream.next_sequence;
     stream.next_sequence += i32::from(produce.records);
-    // What has failed goes first.
+    // Failed batches must be resent before new ones.
     let waits = stream.failed || stream.raise_epoch;
     stream.failed |= waits;
     stream.pending.push_back(Pending {
@@ -246,7 +245,7 @@ fn new_batch(client: &Client, tp: Tp, acks: i16, produce: &Produce, forbidden: b
     facts.batches.len() - 1
 }
 
-/// The batch's bytes; each record's value begins with the batch's number and the record's.
+/// Encodes a batch. Each record's value starts with the batch ID and the record index.
 fn build(batch: &Batch, id: BatchId, sequence: Option<(i64, i16, i32)>) -> Bytes {
     let mut builder = BatchBuilder::new();
     if let Some((id, epoch, sequence)) = sequence {
@@ -254,7 +253,7 @@ fn build(batch: &Batch, id: BatchId, sequence: Option<(i64, i16, i32)>) -> Bytes
     }
     for (index, timestamp) in batch.timestamps.iter().enumerate() {
         let mut value = format!("{id:08}:{index:03}:").into_bytes();
-        let filler = u8::try_from(id % 251 + 1).expect("below");
+        let filler = u8::try_from(id % 251 + 1).expect("value fits");
         value.resize(value.len() + batch.value_bytes, filler);
         builder.push(NewRecord {
             timestamp: *timestamp,
@@ -324,7 +323,7 @@ async fn send(broker: &Broker, client: &Rc<Client>, connection: u64, acks: i16, 
     .detach();
 }
 
-/// Nobody hears the answer any more, but it was given.
+/// Accounts for batches that completed after their connection closed.
 fn stray(client: &Client, parts: &[Part]) {
     let world = client.world();
     let facts = world.facts.borrow();
@@ -335,7 +334,7 @@ fn stray(client: &Client, parts: &[Part]) {
             continue;
         };
         stream.strays = stream.strays.saturating_sub(1);
-        // A new epoch may have waited for it.
+        // An epoch bump may have been waiting for this batch.
         if stream.strays == 0 && stream.settle() {
             client.retries.borrow_mut().push_back(tp);
             client.bell.notify_one();
@@ -343,8 +342,8 @@ fn stray(client: &Client, parts: &[Part]) {
     }
 }
 
-/// Tells the model of an answer as soon as the broker has it, whenever the client's turn comes.
-/// What strays from a connection that is over may come when the broker need not remember it any more.
+/// Reports a produce result to the model as soon as the broker has it, regardless of response order. A duplicate from a
+/// closed connection is not checked, because it may arrive after it has left the deduplication window.
 fn tell(client: &Client, part: &Part, result: Result<i64, i16>, strays: bool) {
     let batch = part.batch;
     client.world().tell(Event::Answered { batch, result });
@@ -358,7 +357,7 @@ fn tell(client: &Client, part: &Part, result: Result<i64, i16>, strays: bool) {
     }
 }
 
-/// Takes an answer; the partition whose batches are to be sent again, when all are answered.
+/// Handles a produce result. Returns the partition if it has batches to resend and none in flight.
 fn answered(client: &Client, part: &Part, result: Result<i64, i16>) -> Option<Tp> {
     let world = client.world();
     let facts = world.facts.borrow();
@@ -375,7 +374,7 @@ fn answered(client: &Client, part: &Part, result: Result<i64, i16>) -> Option<Tp
             let done = stream.pending.remove(at);
             let done = done.map(|pending| (pending.batch, pending.sequence, base));
             stream.acknowledged.extend(done);
-            // Answers may come in another order than the batches stand in.
+            // Acknowledgements may arrive out of sequence order.
             let acknowledged = stream.acknowledged.make_contiguous();
             acknowledged.sort_unstable_by_key(|(_, sequence, _)| *sequence);
             if stream.acknowledged.len() > IN_FLIGHT_MAX {
@@ -384,7 +383,7 @@ fn answered(client: &Client, part: &Part, result: Result<i64, i16>) -> Option<Tp
         }
         (Err(code::DUPLICATE_SEQUENCE_NUMBER), Some(at)) => {
             stream.pending.remove(at);
-            // It has an offset, and nobody said which: what else is remembered is not known.
+            // The batch was appended at an unknown offset, so the contents of the deduplication window are unknown.
             stream.acknowledged.clear();
         }
         (Err(code::UNKNOWN_TOPIC_OR_PARTITION | code::UNKNOWN_TOPIC_ID), _) => {
@@ -393,7 +392,7 @@ fn answered(client: &Client, part: &Part, result: Result<i64, i16>) -> Option<Tp
             stream.raise_epoch = true;
             stream.failed = true;
         }
-        // It may be out of service for good: the client gives up.
+        // The partition may be permanently offline, so the producer gives up.
         (Err(code::KAFKA_STORAGE_ERROR), _) if facts.is_hurt(tp) => {
             stream.pending.clear();
             stream.acknowledged.clear();
@@ -408,11 +407,12 @@ fn answered(client: &Client, part: &Part, result: Result<i64, i16>) -> Option<Tp
         (Err(code::OUT_OF_ORDER_SEQUENCE_NUMBER), Some(at)) => {
             stream.pending[at].unsure = false;
             stream.failed = true;
-            // All before it are acknowledged, or given up: the broker has lost them.
+            // If this is the oldest pending batch, all earlier ones were acknowledged or abandoned, so the broker lacks
+            // their sequences.
             stream.raise_epoch |= at == 0;
         }
         (Err(_), Some(at)) => {
-            // A copy of one that was refused before may have got in.
+            // A retry of a previously rejected batch may have been appended.
             stream.pending[at].unsure = true;
             stream.failed = true;
         }
@@ -421,7 +421,7 @@ fn answered(client: &Client, part: &Part, result: Result<i64, i16>) -> Option<Tp
     stream.settle().then_some(tp)
 }
 
-/// Sends everything that was not acknowledged again, in order.
+/// Resends all unacknowledged batches of a partition, in order.
 pub(super) async fn retry(broker: &Broker, client: &Rc<Client>, tp: Tp) {
     let connection = client.connection.get();
     let parts: Vec<Part> = {
@@ -454,8 +454,7 @@ pub(super) async fn retry(broker: &Broker, client: &Rc<Client>, tp: Tp) {
     }
 }
 
-/// Sends each stream's batches once more that the broker has to remember: the last five that it can
-/// have taken.
+/// Resends each partition's deduplication window: the last five batches that the broker may have appended.
 pub(super) async fn send_again(broker: &Broker, client: &Rc<Client>) {
     let connection = client.connection.get();
     let parts: Vec<Part> = {
@@ -464,8 +463,8 @@ pub(super) async fn send_again(broker: &Broker, client: &Rc<Client>) {
         let facts = world.facts.borrow();
         let mut parts = Vec::new();
         for (tp, stream) in streams.iter_mut() {
-            // What a power cut took with a write-cached tail would be taken anew, perhaps between a
-            // batch that was refused for its lack and that batch's copy here.
+            // Skip partitions that may have lost a write-cached tail. A lost batch would be appended again, possibly
+            // between the rejection of its successor and the duplicate of that successor sent here.
             if stream.raise_epoch || facts.may_lack(*tp) {
                 continue;
             }
@@ -482,7 +481,7 @@ pub(super) async fn send_again(broker: &Broker, client: &Rc<Client>) {
                 remembered_at: *base,
             };
             let copies = all.iter().skip(older).map(part);
-            // As long as a copy of a pending batch is under way its sequence may get in.
+            // Duplicates of pending batches count as in flight, because they may be appended.
             let first = parts.len();
             parts.extend(copies);
             stream.in_flight += parts[first..].iter().filter(|part| part.counted).count();
@@ -494,8 +493,8 @@ pub(super) async fn send_again(broker: &Broker, client: &Rc<Client>) {
     }
 }
 
-/// Sends a batch whose sequence leaves one out. Only when nothing is under way: else it would be
-/// refused or taken by chance.
+/// Sends a batch that skips a sequence number. Does so only when nothing is in flight, because the outcome would
+/// otherwise depend on timing.
 pub(super) async fn leave_gap(broker: &Broker, client: &Rc<Client>, topic: u8, partition: u8) {
     let Some(topic) = client.topic(broker, topic) else {
         return;
@@ -503,7 +502,7 @@ pub(super) async fn leave_gap(broker: &Broker, client: &Rc<Client>, topic: u8, p
     let tp = tp_of(&topic, partition);
     let sequence = {
         let streams = client.streams.borrow();
-        // What was write-cached may be lost, and the producer then be unknown: it may begin anywhere.
+        // If write-cached data was lost, the broker may not know the producer and would accept any sequence.
         let lossy = client.world().facts.borrow().may_lack(tp);
         let ready = |s: &&Stream| {
             s.is_idle() && s.strays == 0 && !s.raise_epoch && !s.acknowledged.is_empty() && !lossy

@@ -1,4 +1,4 @@
-//! A consumer's fetch session (KIP-227): what it has told the broker, and so need not tell again.
+//! The consumer side of an incremental fetch session (KIP-227).
 
 use std::collections::BTreeMap;
 
@@ -8,32 +8,32 @@ use tailwater_broker::metadata::TopicKey;
 
 use crate::event::Tp;
 
-/// The epoch that asks for a session.
+/// The session epoch that requests a new session.
 const INITIAL_EPOCH: i32 = 0;
 
-/// A session as its consumer knows it.
+/// A consumer's view of its fetch session.
 #[derive(Debug, Default)]
 pub(super) struct Session {
-    /// 0: there is none.
+    /// The session ID; 0 if there is no session.
     id: i32,
     epoch: i32,
-    /// The start of the broker that has it.
+    /// The generation of the broker process that created the session.
     generation: u64,
-    /// What the broker was told of each partition: offset and last epoch.
+    /// The fetch offset and last fetched epoch most recently sent for each partition.
     told: BTreeMap<Tp, (i64, i32)>,
-    /// Partitions that are no more, and are to be forgotten.
+    /// Partitions to remove from the session in the next request.
     gone: Vec<Tp>,
 }
 
-/// What is asked for in a session, and what an empty answer speaks of.
+/// A session fetch request and all partitions that it covers, including those that it does not list.
 pub(super) struct Asked {
     pub(super) request: FetchRequest,
     pub(super) wants: Vec<(Tp, i64, i32)>,
 }
 
 impl Session {
-    /// Makes a request with these partitions one of the session, or one for a session. What it
-    /// wants then is all that the session holds. `forgets` leaves one of the others out from now on.
+    /// Turns `request` into an incremental fetch, or into a full fetch that creates a session. The result covers all
+    /// partitions in the session. If `forgets` is set, one partition not in `wants` is removed from the session.
     pub(super) fn ask(
         &mut self,
         mut request: FetchRequest,
@@ -85,8 +85,7 @@ impl Session {
         }
     }
 
-    /// Takes an answer's word about the session. `Err`: the broker does not know it, and has not
-    /// been started since.
+    /// Updates the session from a response. Returns the error code if the broker lost the session without restarting.
     pub(super) fn answered(&mut self, outcome: &FetchOutcome, generation: u64) -> Result<(), i16> {
         if let Some(error) = &outcome.error {
             let lost = std::mem::take(self);
@@ -109,7 +108,7 @@ impl Session {
         Ok(())
     }
 
-    /// The partition is no more: the next request says so.
+    /// Removes a deleted partition from the session with the next request.
     pub(super) fn lost(&mut self, tp: Tp) {
         self.gone.push(tp);
     }

@@ -1,5 +1,5 @@
-//! Producers with a transactional id. What one was told outlives restarts of the broker, as in a real client:
-//! it goes on with an open transaction, unless an answer is missing.
+//! Simulated transactional producers. Like real clients, they keep their state across broker restarts and continue an
+//! open transaction unless a response was lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -21,31 +21,31 @@ use crate::transactions::{Act, TIMEOUT_MS, TOPIC, Transact, group_of, id_of, rea
 
 const PRODUCE_TIMEOUT: Duration = Duration::from_millis(500);
 const BACKOFF: Duration = Duration::from_millis(2);
-/// How long an end is asked for while the coordinator cannot say: it never can where damage has taken a partition
-/// of the last transaction.
+/// The time limit for retrying EndTxn. The coordinator stays unavailable forever if a partition of the previous
+/// transaction is offline due to corruption.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// What a producer knows of its transactional id.
+/// A producer's state for one transactional ID.
 #[derive(Debug)]
 pub(super) struct Producer {
     given: (i64, i16),
-    /// The number of its open transaction.
+    /// The number of the open transaction, if any.
     open: Option<u64>,
     /// The next sequence of each partition.
     sequences: BTreeMap<i32, i32>,
-    /// Partitions that the transaction has; clients of `transaction.version` 2 need not know.
+    /// Partitions added to the transaction. Not needed with `transaction.version` 2.
     added: BTreeSet<i32>,
-    /// Something has failed: it can only be aborted.
+    /// Whether a request failed, so that the transaction can only be aborted.
     is_doomed: bool,
-    /// Records and offsets whose answers are missing.
+    /// The number of produce and offset commit requests awaiting a response.
     unanswered: u32,
-    /// Its end was asked for.
+    /// Whether EndTxn has been sent.
     is_ending: bool,
 }
 
 pub(super) type Producers = BTreeMap<u8, Producer>;
 
-/// The connection is over: what was not answered never is.
+/// Handles a closed connection, whose pending requests never get a response.
 pub(super) fn lose_sight(producers: &mut Producers) {
     producers.retain(|_, producer| !producer.is_ending);
     for producer in producers.values_mut() {
@@ -54,7 +54,7 @@ pub(super) fn lose_sight(producers: &mut Producers) {
     }
 }
 
-/// One step of a producer.
+/// The context for executing one transactional producer step.
 struct Turn<'a> {
     broker: &'a Broker,
     client: &'a Rc<Client>,
@@ -91,12 +91,12 @@ pub(super) async fn carry_out(broker: &Broker, client: &Rc<Client>, step: Transa
 }
 
 impl Turn<'_> {
-    /// Whether it does as `transaction.version` 2 says.
+    /// Returns whether this producer uses `transaction.version` 2.
     fn is_new_kind(&self) -> bool {
         self.id == 0
     }
 
-    /// Changes or asks what the producer knows; `None` if it has not the id.
+    /// Runs `change` on the producer's state. Returns `None` if this client has not initialized the transactional ID.
     fn with<T>(&self, change: impl FnOnce(&mut Producer) -> T) -> Option<T> {
         let mut producers = self.client.transactional.borrow_mut();
         producers.get_mut(&self.id).map(change)
@@ -134,7 +134,7 @@ impl Turn<'_> {
             .tell(Event::TransactionalIdTaken { id: self.id, given });
     }
 
-    /// The number of the open transaction, which begins if there is none.
+    /// Returns the number of the open transaction, beginning one if needed.
     async fn begin(&self) -> Option<u64> {
         if self.with(|_| ()).is_none() {
             self.take().await;
@@ -154,7 +154,7 @@ impl Turn<'_> {
         Some(transaction)
     }
 
-    /// Older clients say first which partitions they are about to write to.
+    /// Sends AddPartitionsToTxn, which older clients do before writing to a partition.
     async fn add(&self, partitions: Partitions) -> bool {
         let Some((producer_id, epoch)) = self.with(|producer| producer.given) else {
             return false;
@@ -243,7 +243,7 @@ impl Turn<'_> {
         .detach();
     }
 
-    /// Waits until all records of the transaction are answered.
+    /// Waits until all produce requests of the transaction have a response.
     async fn answered(&self, transaction: u64) {
         let waits =
             |producer: &mut Producer| producer.open == Some(transaction) && producer.unanswered > 0;
@@ -270,7 +270,7 @@ impl Turn<'_> {
         let Some(given) = self.with(|producer| producer.given) else {
             return;
         };
-        let offset = i64::try_from(transaction).expect("few");
+        let offset = i64::try_from(transaction).expect("value fits");
         let commit = CommitOffsets {
             group,
             generation_or_epoch: -1,
@@ -341,7 +341,8 @@ impl Turn<'_> {
         }
     }
 
-    /// Asks until the coordinator says; `None` if the producer cannot go on.
+    /// Sends EndTxn, retrying on retriable errors. Returns the producer ID and epoch, or `None` if the producer cannot
+    /// continue.
     async fn ask_end(&self, ending: EndRequest) -> Option<(i64, i16)> {
         let until = now() + PATIENCE;
         while now() < until {
@@ -361,7 +362,7 @@ impl Turn<'_> {
 
     fn ended(&self, given: (i64, i16)) {
         let is_lost = self.with(|producer| {
-            // Who keeps his epoch has to know which sequences the partitions have.
+            // Without an epoch bump, the producer can only continue if it knows each partition's next sequence.
             let is_lost = !self.is_new_kind() && (producer.is_doomed || producer.unanswered > 0);
             if self.is_new_kind() {
                 producer.given = given;

@@ -1,7 +1,6 @@
-//! What was acknowledged is there, at its offset: after a kill what was acknowledged at all, after
-//! a power cut what was acknowledged by acks=all on a topic without `write.caching`. A partition
-//! that was named as damaged may refuse to be read, and never lacks records in silence. And while the
-//! broker runs an offset that is known to be one batch's is not given to another.
+//! Property: acknowledged batches stay at their offsets. All of them survive a kill; those acknowledged with acks=all
+//! on a topic without `write.caching` also survive a power loss. A partition reported as corrupt may fail reads but
+//! never loses records silently. While the broker runs, an offset is never reassigned to another batch.
 
 use super::Property;
 use crate::event::{BatchId, Event, Tp};
@@ -18,12 +17,12 @@ fn answered(facts: &Facts, batch: BatchId, base: i64) -> Result<(), String> {
     }
 }
 
-/// No other batch is known at the offset.
+/// Checks that no other batch is known at offset `base`.
 fn still_there(facts: &Facts, tp: Tp, base: i64, batch: BatchId) -> Result<(), String> {
     let partition = facts.partitions.get(&tp);
     match partition.and_then(|partition| partition.places.get(&base)) {
         Some(place) if place.batch != batch => Err(format!(
-            "{base} was {}'s and is {}'s",
+            "offset {base} was assigned to {} and then to {}",
             facts.name_of(place.batch),
             facts.name_of(batch)
         )),
@@ -57,7 +56,7 @@ impl Property for Acknowledged {
             return Ok(());
         }
         if let Some(code) = read.error {
-            // Of a deleted topic that damage has brought back the files are gone.
+            // Unknown data loss can resurrect a deleted topic whose files no longer exist.
             let excused = facts.failing || partition.hurt || facts.unknown_losses;
             return if excused {
                 Ok(())
@@ -72,10 +71,10 @@ impl Property for Acknowledged {
                 .next()
                 .map(|(base, place)| format!("{} at {base}", facts.name_of(place.batch)));
             return Err(format!(
-                "{:?} ends at {} and was to reach {promised}; lost: {}",
+                "{:?} ends at {} but must reach {promised}; lost: {}",
                 read.tp,
                 read.high_watermark,
-                lost.as_deref().unwrap_or("records that somebody saw"),
+                lost.as_deref().unwrap_or("records that a consumer had fetched"),
             ));
         }
         let found = |base: i64| read.batches.binary_search_by_key(&base, |found| found.base);
@@ -85,12 +84,12 @@ impl Property for Acknowledged {
                 Ok(batch) if batch == place.batch => {}
                 Ok(other) => {
                     return Err(format!(
-                        "at {base} there was {} and now there is {}",
+                        "offset {base} held {} but now holds {}",
                         facts.name_of(place.batch),
                         facts.name_of(other)
                     ));
                 }
-                Err(_) => return Err(format!("{} is not at {base}", facts.name_of(place.batch))),
+                Err(_) => return Err(format!("{} is missing at offset {base}", facts.name_of(place.batch))),
             }
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! Once nothing disturbs the machine any more, every request is answered.
+//! Property: once all faults are cleared, every request gets a response.
 
 use super::Property;
 use crate::event::Event;
@@ -9,7 +9,7 @@ pub(crate) struct Answered;
 
 impl Property for Answered {
     fn name(&self) -> &'static str {
-        "answered"
+        "liveness"
     }
 
     fn observe(&mut self, _facts: &Facts, event: &Event) -> Result<(), String> {

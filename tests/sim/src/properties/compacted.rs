@@ -1,7 +1,6 @@
-//! A compacted topic keeps the newest record of each key that was promised, over every end of the
-//! process, and each record at its offset: an offset never shows two of them, nor one two offsets.
-//! A tombstone stays for `delete.retention.ms` at least, and when it goes what it has deleted does
-//! not come back.
+//! Property: a compacted topic keeps the latest durable record of each key across all crashes, and the mapping between
+//! records and offsets never changes. A tombstone stays for at least `delete.retention.ms`, and the records that it
+//! deleted do not reappear after it is removed.
 
 use std::collections::BTreeMap;
 
@@ -13,24 +12,24 @@ use crate::facts::{Facts, Since};
 struct Sent {
     tp: Tp,
     record: KeyedRecord,
-    /// How many times of the wall clock had been told.
+    /// The length of `Compacted::clocks` when the record was sent.
     clocks: usize,
     offset: Option<i64>,
 }
 
-/// What is known of a partition.
+/// The model's state for one compacted partition.
 #[derive(Default)]
 struct Partition {
-    /// Records that were acknowledged or seen, superseded or not.
+    /// The record ID at each acknowledged or fetched offset, including superseded records.
     placed: BTreeMap<i64, u64>,
-    /// What is below is there after a kill, and after a power cut.
+    /// Records below `kill_end` must survive a kill, and records below `power_end` a power loss.
     kill_end: i64,
     power_end: i64,
     since: Since,
 }
 
 impl Partition {
-    /// What must be there after the ends since it was read last.
+    /// Returns the offset that the log must reach, given the crashes since the last full read.
     fn promised(&self) -> i64 {
         match self.since {
             Since::PowerCut => self.power_end,
@@ -43,14 +42,14 @@ impl Partition {
 pub(crate) struct Compacted {
     sent: BTreeMap<u64, Sent>,
     partitions: BTreeMap<Tp, Partition>,
-    /// Every time of the wall clock that was told.
+    /// All reported wall-clock times, in order.
     clocks: Vec<i64>,
 }
 
 impl Compacted {
     fn place(&mut self, tp: Tp, id: u64, offset: i64) -> Result<(), String> {
         let Some(sent) = self.sent.get_mut(&id).filter(|sent| sent.tp == tp) else {
-            return Err(format!("{tp:?}: nobody has sent record {id}, at {offset}"));
+            return Err(format!("{tp:?}: record {id} at offset {offset} was never produced"));
         };
         let before = *sent.offset.get_or_insert(offset);
         if before != offset {
@@ -62,7 +61,7 @@ impl Compacted {
         match *placed.entry(offset).or_insert(id) {
             had if had == id => Ok(()),
             had => Err(format!(
-                "{tp:?}: {offset} showed record {had} and shows {id}"
+                "{tp:?}: offset {offset} held record {had} but now holds {id}"
             )),
         }
     }
@@ -101,7 +100,7 @@ impl Compacted {
             let sent = &self.sent[&found.record.id].record;
             if *sent != found.record {
                 return Err(format!(
-                    "{tp:?}: {sent:?} was sent and {:?} is at {}",
+                    "{tp:?}: {sent:?} was produced but {:?} was fetched at offset {}",
                     found.record, found.offset
                 ));
             }
@@ -112,25 +111,25 @@ impl Compacted {
         self.newest_are_there(facts, read)
     }
 
-    /// A partition that cannot be read after a start, since a read fails or something in it has
-    /// rotted, does not show what an end has taken of what was not promised to outlive it: its offsets
-    /// may be given to other records. What had been promised is held to its place all the same.
+    /// Forgets the non-durable tail of a partition that is unreadable after startup because of a read error or
+    /// corruption. A crash may have discarded that tail, so its offsets may be reused. Durable records are still
+    /// checked.
     fn may_lack_the_end(&mut self, tp: Tp) {
         let partition = self.partitions.entry(tp).or_default();
         let promised = partition.promised();
         partition.placed.split_off(&promised);
     }
 
-    /// The first read of a life of the process shows what is left.
+    /// Checks the first full read after a startup and drops the records that did not survive from the model.
     fn read_after_start(&mut self, read: &KeyedRead) -> Result<(), String> {
         let (tp, high) = (read.tp, read.high_watermark);
         if read.upto < high {
-            return Err(format!("{tp:?}: nothing from {} to {high}", read.upto));
+            return Err(format!("{tp:?}: no records from offset {} to {high}", read.upto));
         }
         let partition = self.partitions.entry(tp).or_default();
         let promised = partition.promised();
         if high < promised {
-            return Err(format!("{tp:?} ends at {high} and was to reach {promised}"));
+            return Err(format!("{tp:?} ends at {high} but must reach {promised}"));
         }
         partition.since = Since::Nothing;
         partition.kill_end = high;
@@ -140,7 +139,7 @@ impl Compacted {
         Ok(())
     }
 
-    /// How many milliseconds may have passed since the record was sent, by any wall clock since.
+    /// Returns an upper bound on the record's age in ms, over all wall-clock times since it was sent.
     fn age_ms_max(&self, sent: &Sent, read: &KeyedRead) -> i64 {
         let times = &self.clocks[sent.clocks.saturating_sub(1)..];
         let earliest = times.iter().min().copied().unwrap_or(read.wall_ms);
@@ -148,8 +147,8 @@ impl Compacted {
         latest - earliest
     }
 
-    /// Whether a tombstone for the same key was sent later of which nobody was told where it is, if it
-    /// is anywhere: it may have come, done its work and gone, once it was old enough.
+    /// Returns whether a later, unacknowledged tombstone for the same key may have been appended, deleted the record
+    /// and then expired.
     fn may_be_superseded(&self, read: &KeyedRead, id: u64, stays_ms: i64) -> bool {
         let key = &self.sent[&id].record.key;
         let mut later = self.sent.range(id + 1..).map(|(_, later)| later);
@@ -164,7 +163,7 @@ impl Compacted {
         let Some(partition) = self.partitions.get(&read.tp) else {
             return Ok(());
         };
-        // What has superseded a record may lie where the read has not come to.
+        // The record that supersedes a missing one may be beyond the end of an incomplete read.
         if read.upto < read.high_watermark {
             return Ok(());
         }
@@ -173,7 +172,7 @@ impl Compacted {
             newest.insert(&self.sent[id].record.key, (*offset, *id));
         }
         for found in &read.found {
-            // Of each key the last one that was found counts.
+            // Remove the keys whose latest record was found.
             if newest.get(&found.record.key) == Some(&(found.offset, found.record.id)) {
                 newest.remove(&found.record.key);
             }
@@ -188,14 +187,14 @@ impl Compacted {
             }
             if sent.record.value.is_some() {
                 return Err(format!(
-                    "{:?}: the newest record of {key} is gone from {offset}",
+                    "{:?}: the latest record of {key} is missing at offset {offset}",
                     read.tp
                 ));
             }
             let age_ms_max = self.age_ms_max(sent, read);
             if age_ms_max < stays_ms {
                 return Err(format!(
-                    "{:?}: the tombstone of {key} is gone from {offset} after {age_ms_max} ms",
+                    "{:?}: the tombstone of {key} at offset {offset} was removed after only {age_ms_max} ms",
                     read.tp
                 ));
             }
@@ -204,7 +203,7 @@ impl Compacted {
                 && let Some(older) = read.found.iter().find(older)
             {
                 return Err(format!(
-                    "{:?}: {key} was deleted at {offset} and is there at {}",
+                    "{:?}: {key} was deleted at {offset} but reappeared at {}",
                     read.tp, older.offset
                 ));
             }
@@ -254,7 +253,7 @@ impl Property for Compacted {
             }
             Event::Started(_) => {
                 for partition in self.partitions.values_mut() {
-                    // What a start finds is durable before it serves.
+                    // Recovery makes everything it finds durable before the broker serves requests.
                     if partition.since == Since::Kill {
                         partition.power_end = partition.power_end.max(partition.kill_end);
                     }

@@ -1,5 +1,5 @@
-//! A producer's last five batches are remembered, over every end of the process: one that was
-//! acknowledged and is sent again is answered with its offset, and never refused for its sequence.
+//! Property: a producer's last five batches are deduplicated across all restarts. Resending an acknowledged batch
+//! returns its original offset and never a sequence error.
 
 use tailwater_broker::error_code as code;
 
@@ -7,7 +7,7 @@ use super::Property;
 use crate::event::Event;
 use crate::facts::Facts;
 
-/// Kafka's default of `producer.id.expiration.ms`: a day without a batch, and it is forgotten.
+/// Kafka's default `producer.id.expiration.ms`: a producer's state expires after one idle day.
 const EXPIRATION_MS: i64 = 24 * 3600 * 1000;
 
 #[derive(Default)]
@@ -28,7 +28,7 @@ impl Property for Duplicates {
             return Ok(());
         };
         let tp = facts.batches[*batch].tp;
-        // A power cut may have taken a write-cached one, and rot one that no start could name.
+        // Skip batches that may have been lost, to a power loss with write caching or to data loss of unknown extent.
         let expires = facts.wall_ms_max - facts.wall_ms_min >= EXPIRATION_MS;
         if facts.may_lack(tp) || !facts.lives(tp) || expires {
             return Ok(());
@@ -36,7 +36,7 @@ impl Property for Duplicates {
         let name = || facts.name_of(*batch);
         match result {
             Ok(again) if again != base => Err(format!(
-                "{} was acknowledged at {base}, sent again and acknowledged at {again}",
+                "{} was acknowledged at {base}, but its duplicate at {again}",
                 name()
             )),
             Err(
@@ -44,7 +44,7 @@ impl Property for Duplicates {
                 | code::DUPLICATE_SEQUENCE_NUMBER
                 | code::INVALID_PRODUCER_EPOCH),
             ) => Err(format!(
-                "{} was acknowledged at {base}, sent again and refused with error {code}",
+                "{} was acknowledged at {base}, but its duplicate was rejected with error {code}",
                 name()
             )),
             _ => Ok(()),

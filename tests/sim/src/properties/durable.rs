@@ -1,5 +1,5 @@
-//! What acks=all has acknowledged, and what the high watermark shows, is on the disk where no
-//! power cut can take it, at the very moment it is told. The disk is asked, not the broker.
+//! Property: records acknowledged with acks=all, or exposed by the high watermark, are durable at the moment of the
+//! response. The check inspects the simulated disk directly.
 
 use memchr::memmem;
 
@@ -7,7 +7,7 @@ use super::Property;
 use crate::event::Event;
 use crate::facts::Facts;
 
-/// The disk is searched for one in so many.
+/// One in this many batches is searched for on the disk.
 const ONE_IN: u64 = 3;
 
 #[derive(Default)]
@@ -23,9 +23,9 @@ impl Durable {
 }
 
 fn is_sure(facts: &Facts, batch: &[u8]) -> bool {
-    // Offset and leader epoch are given by the broker; from the checksum on all is as sent.
+    // The broker assigns the offset and leader epoch; the bytes from the checksum on are unchanged.
     let sent = batch.get(17..).unwrap_or_default();
-    // A record without headers ends in a zero, and a block of nothing but zeros is in no run.
+    // Ignore trailing zeros: a record without headers ends in a zero, and the disk search skips all-zero blocks.
     let upto = sent
         .iter()
         .rposition(|byte| *byte != 0)
@@ -49,7 +49,7 @@ impl Property for Durable {
                 let rewritten = facts
                     .topic(batch.tp)
                     .is_none_or(|topic| topic.is_rewritten());
-                // Records that were deleted meanwhile may be gone from the disk too.
+                // Records deleted in the meantime may no longer be on the disk.
                 let gone = *base
                     < facts
                         .known_span(batch.tp)
@@ -64,7 +64,7 @@ impl Property for Durable {
                     && !is_sure(facts, &batch.body)
                 {
                     return Err(format!(
-                        "{} was acknowledged at {base} and a power cut now could take it",
+                        "{} was acknowledged at {base} but is not durable on disk",
                         facts.name_of(*id)
                     ));
                 }
@@ -83,7 +83,7 @@ impl Property for Durable {
                     && !is_sure(facts, &last.bytes)
                 {
                     return Err(format!(
-                        "{} was seen at {} and a power cut now could take it",
+                        "{} was seen at {} but is not durable on disk",
                         facts.name_of(last.batch),
                         last.base
                     ));

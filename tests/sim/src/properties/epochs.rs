@@ -1,5 +1,5 @@
-//! Leader epochs rise with the offsets and with each start, and their ends are where the log has
-//! them.
+//! Property: leader epochs never decrease along the log and increase with each restart, and the reported epoch end
+//! offsets match the log.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use crate::facts::Facts;
 
 #[derive(Default)]
 pub(crate) struct Epochs {
-    /// The partition's epoch, and the generation in which it was told.
+    /// Per partition, the last observed leader epoch and the broker generation that reported it.
     current: BTreeMap<Tp, (i32, u64)>,
 }
 
@@ -32,7 +32,7 @@ impl Property for Epochs {
         let rises = generation == facts.generation || read.leader_epoch > before;
         if !rises || read.leader_epoch < before {
             return Err(format!(
-                "{:?} had epoch {before} and has {}",
+                "{:?}: the leader epoch did not increase: {before}, then {}",
                 read.tp, read.leader_epoch
             ));
         }
@@ -40,7 +40,7 @@ impl Property for Epochs {
         for found in &read.batches {
             if found.epoch < last || found.epoch > read.leader_epoch {
                 return Err(format!(
-                    "{:?}: epoch {} at {}, after {last}",
+                    "{:?}: invalid leader epoch {} at offset {}, following epoch {last}",
                     read.tp, found.epoch, found.base
                 ));
             }
@@ -51,7 +51,7 @@ impl Property for Epochs {
             let expected = after.map_or(read.high_watermark, |found| found.base);
             if *epoch != *asked || *end != expected {
                 return Err(format!(
-                    "{:?}: epoch {asked} ends at {expected}, and {end} of {epoch} was told",
+                    "{:?}: epoch {asked} ends at {expected}, but the broker returned {end} for epoch {epoch}",
                     read.tp
                 ));
             }

@@ -1,6 +1,6 @@
-//! Generations and epochs never go back: who asks is told of none that is lower than what somebody
-//! was told before it asked. A member of the new protocol that is in the group already may be behind
-//! the others, but never behind itself.
+//! Property: group generations and epochs never decrease. A response never has a lower epoch than any member had
+//! received before the request. An existing KIP-848 member may lag behind other members, but not behind its own
+//! previous epoch.
 
 use super::Property;
 use crate::event::Event;
@@ -23,7 +23,7 @@ impl Property for GroupEpochs {
                 epoch,
                 ..
             } if epoch < floor => Err(format!(
-                "{protocol:?}: client {client} is told of epoch {epoch} after {floor}"
+                "{protocol:?}: client {client} received epoch {epoch} after {floor}"
             )),
             _ => Ok(()),
         }

@@ -1,5 +1,5 @@
-//! Committed offsets: what was acknowledged or shown is never lost and never goes back, nothing is
-//! shown that was never sent, and nothing is committed in a generation that is over.
+//! Property: committed offsets that were acknowledged or fetched are never lost and never regress, every fetched offset
+//! was sent in a commit, and commits with a stale generation are rejected.
 
 use super::Property;
 use crate::event::Event;
@@ -20,14 +20,14 @@ impl Property for GroupOffsets {
                     let found = read.found.get(partition).copied().unwrap_or(-1);
                     if found < *floor {
                         return Err(format!(
-                            "{:?}: {floor} was committed for partition {partition}, and {found} is there",
+                            "{:?}: {floor} was committed for partition {partition}, but {found} was fetched",
                             read.protocol
                         ));
                     }
                 }
                 if read.never_sent {
                     return Err(format!(
-                        "{:?}: nobody has committed all of {:?}",
+                        "{:?}: some fetched offsets were never committed: {:?}",
                         read.protocol, read.found
                     ));
                 }
@@ -38,7 +38,7 @@ impl Property for GroupOffsets {
                 epoch,
                 late: true,
             } => Err(format!(
-                "{protocol:?}: a commit was taken in generation {epoch}, which is over"
+                "{protocol:?}: a commit with stale generation {epoch} was accepted"
             )),
             _ => Ok(()),
         }

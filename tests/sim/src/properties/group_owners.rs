@@ -1,6 +1,6 @@
-//! A partition has at most one member at a time. In the classic protocol that is one in each
-//! generation; in the new one the next member is given it only when the last has let it go, or has
-//! not been heard of for as long as a session lasts.
+//! Property: a partition is assigned to at most one member at a time. In the classic protocol this holds per
+//! generation. With KIP-848, a partition is reassigned only after its previous owner has released it or that owner's
+//! session has expired.
 
 use std::collections::BTreeMap;
 
@@ -9,14 +9,14 @@ use crate::event::Event;
 use crate::facts::Facts;
 use crate::groups::Protocol;
 
-/// The session of a member of the new protocol ends after 45 s; a little less is sure.
+/// A safe lower bound for the KIP-848 session timeout of 45 s.
 const SESSION_NS: u64 = 40_000_000_000;
 
 #[derive(Default)]
 pub(crate) struct GroupOwners {
-    /// By generation and partition.
+    /// The owning client, keyed by generation and partition.
     classic: BTreeMap<(i32, i32), u8>,
-    /// By partition, and when the member was heard of last.
+    /// Per partition, the owning client and the time of its last heartbeat response.
     consumer: BTreeMap<i32, (u8, u64)>,
 }
 
@@ -42,7 +42,7 @@ impl Property for GroupOwners {
                     let owner = self.classic.insert((*epoch, *partition), *client);
                     if let Some(owner) = owner.filter(|owner| owner != client) {
                         return Err(format!(
-                            "client {client} has partition {partition} in generation {epoch}, as client {owner}"
+                            "clients {client} and {owner} both own partition {partition} in generation {epoch}"
                         ));
                     }
                 }
@@ -61,7 +61,7 @@ impl Property for GroupOwners {
                     let lives = |(_, heard): &(u8, u64)| facts.now_ns < heard + SESSION_NS;
                     if let Some((owner, _)) = owner.filter(lives) {
                         return Err(format!(
-                            "client {client} is given partition {partition} at epoch {epoch}, and client {owner} still has it"
+                            "client {client} was assigned partition {partition} at epoch {epoch} while client {owner} still owns it"
                         ));
                     }
                 }

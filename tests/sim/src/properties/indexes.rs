@@ -1,4 +1,4 @@
-//! A fetch from any offset begins with the batch that holds it.
+//! Property: a fetch from any offset starts with the batch that contains that offset.
 
 use super::Property;
 use crate::event::Event;
@@ -19,7 +19,7 @@ impl Property for Indexes {
                 for found in &fetched.batches {
                     if found.base > at || found.end <= at {
                         return Err(format!(
-                            "{:?}: {}..{} where {at} was wanted",
+                            "{:?}: fetched batch {}..{} does not contain offset {at}",
                             fetched.tp, found.base, found.end
                         ));
                     }
@@ -32,7 +32,7 @@ impl Property for Indexes {
                     if read.error.is_none() && found.end > read.log_start {
                         if found.base > at {
                             return Err(format!(
-                                "{:?}: nothing from {at} to {}",
+                                "{:?}: no records from offset {at} to {}",
                                 read.tp, found.base
                             ));
                         }
@@ -47,7 +47,7 @@ impl Property for Indexes {
                     let holds = holds.map(|found| found.base);
                     if base.is_some() && *base != holds {
                         return Err(format!(
-                            "{:?}: {from} was found in {base:?}, not {holds:?}",
+                            "{:?}: a fetch from {from} returned base offset {base:?}, expected {holds:?}",
                             read.tp
                         ));
                     }

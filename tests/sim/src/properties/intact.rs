@@ -1,5 +1,5 @@
-//! What is read is, byte by byte, what some client has sent to that very partition, or what the
-//! topic's configuration has it rewritten to.
+//! Property: fetched data is byte for byte what a client produced to that partition, apart from rewriting required by
+//! the topic's configuration.
 
 use super::Property;
 use crate::event::Event;

@@ -1,5 +1,5 @@
-//! A log start never falls, is durable once it was answered, and passes nothing that neither
-//! DeleteRecords nor retention gave up.
+//! Property: the log start offset never decreases, is durable once acknowledged, and only advances past records deleted
+//! by DeleteRecords or retention.
 
 use super::Property;
 use crate::event::{Event, Tp};
@@ -22,7 +22,7 @@ fn passes_nothing(facts: &Facts, tp: Tp, log_start: i64) -> Result<(), String> {
         let newest = times.iter().max().copied().unwrap_or(-1);
         if newest > oldest && !topic.is_rewritten() && place.end <= log_start {
             return Err(format!(
-                "the log start {log_start} has passed {} at {base}, which nothing had given up",
+                "log start offset {log_start} is past {} at {base}, which was neither deleted nor expired",
                 facts.name_of(place.batch)
             ));
         }
@@ -44,7 +44,7 @@ impl Property for LogStart {
                     .map_or(0, |p| p.answered_start);
                 if read.log_start < told {
                     return Err(format!(
-                        "{:?}: the log start {told} was told and is {} now",
+                        "{:?}: log start offset {told} was acknowledged but is now {}",
                         read.tp, read.log_start
                     ));
                 }

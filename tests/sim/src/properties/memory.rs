@@ -1,6 +1,6 @@
-//! A shard's memory: its caches hold no more than their budget and what is on its way to the disk;
-//! what waits for a commit no more than its bound and one request; and what fetched records keep
-//! alive no more than the reply memory that is held for them.
+//! Property: each shard stays within its memory limits. Caches hold at most their budget plus the data being written to
+//! disk. Pending appends hold at most their limit plus one request. Fetched records keep alive no more than the
+//! response memory reserved for them.
 
 use super::Property;
 use crate::event::Event;
@@ -23,14 +23,14 @@ impl Property for Memory {
                 bytes,
                 bytes_max,
             } if bytes > bytes_max => Err(format!(
-                "the {part} of shard {shard} hold {bytes} bytes of {bytes_max}"
+                "the {part} of shard {shard} use {bytes} bytes, over the limit of {bytes_max}"
             )),
             Event::Replied {
                 client,
                 bytes,
                 held,
             } if *bytes as u64 > (*held).max(FETCH_BYTES_FREE as u64) => Err(format!(
-                "a reply to client {client} keeps {bytes} bytes and is charged with {held}"
+                "a response to client {client} retains {bytes} bytes but reserved only {held}"
             )),
             _ => Ok(()),
         }

@@ -1,5 +1,5 @@
-//! What was answered about topics holds after every start: those created are there with their
-//! partitions and configurations, those deleted are not, and no id comes back.
+//! Property: acknowledged topic changes survive every restart. Created topics keep their partitions and configuration,
+//! deleted topics stay deleted, and topic IDs are never reused.
 
 use super::Property;
 use crate::event::Event;
@@ -21,7 +21,7 @@ impl Property for Metadata {
                     .get(id)
                     .filter(|topic| topic.is_sure || topic.deleted);
                 match again {
-                    Some(_) => Err(format!("the id of the new topic {name} was given before")),
+                    Some(_) => Err(format!("new topic {name} reuses a topic id")),
                     None => Ok(()),
                 }
             }
@@ -31,10 +31,10 @@ impl Property for Metadata {
                     let name = &topic.name;
                     match found {
                         Some(_) if topic.deleted => {
-                            return Err(format!("topic {name} ({id}) was deleted and is back"));
+                            return Err(format!("topic {name} ({id}) was deleted but reappeared"));
                         }
                         None if topic.is_sure && !topic.maybe_deleted && !topic.deleted => {
-                            return Err(format!("topic {name} ({id}) is gone"));
+                            return Err(format!("topic {name} ({id}) was lost"));
                         }
                         Some(found) if found.partitions < topic.partitions => {
                             return Err(format!("topic {name} has lost partitions"));

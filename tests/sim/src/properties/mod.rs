@@ -1,4 +1,4 @@
-//! What must hold, one property a file. A property sees each event before the model does.
+//! The checked properties, one per file. Each property sees an event before the model applies it.
 
 mod acknowledged;
 mod answered;
@@ -31,16 +31,16 @@ mod woken;
 use crate::event::Event;
 use crate::facts::Facts;
 
-/// Something that must hold in every history.
+/// A condition that must hold in every history.
 pub(crate) trait Property {
-    /// Its name, as a violation tells it.
+    /// Returns the name shown in violations.
     fn name(&self) -> &'static str;
 
-    /// Looks at what has happened; the sentence that says what does not hold.
+    /// Checks one event. The error describes the violation.
     fn observe(&mut self, facts: &Facts, event: &Event) -> Result<(), String>;
 }
 
-/// All of them.
+/// Returns all properties.
 pub(crate) fn all() -> Vec<Box<dyn Property>> {
     vec![
         Box::<acknowledged::Acknowledged>::default(),

@@ -1,4 +1,4 @@
-//! A fetch that comes back without a record leaves none that was visible when it began.
+//! Property: a fetch does not return empty if records were visible at its offset when it began.
 
 use std::collections::BTreeMap;
 
@@ -8,8 +8,7 @@ use crate::facts::Facts;
 
 #[derive(Default)]
 pub(crate) struct NothingMissed {
-    /// For each fetch under way that has found nothing yet: what was there to be read, from where
-    /// to where.
+    /// For each in-flight fetch that has returned no records yet, the readable offset range of each partition.
     missed: BTreeMap<u64, BTreeMap<Tp, (i64, i64)>>,
 }
 
@@ -41,7 +40,7 @@ impl Property for NothingMissed {
                 let missed = missed.iter().find(|(tp, _)| facts.lives(**tp));
                 if let Some((tp, (from, end))) = missed.filter(|_| !refused) {
                     return Err(format!(
-                        "{tp:?}: {from}..{end} was there, and fetch {fetch} found nothing at all"
+                        "{tp:?}: offsets {from}..{end} were visible, but fetch {fetch} returned no records"
                     ));
                 }
             }

@@ -1,5 +1,5 @@
-//! A batch is in its partition once, and one client's batches are in the order in which it sent
-//! them. A batch whose sequence left one out is never taken.
+//! Property: each batch appears in its partition at most once, and each client's batches appear in send order. A batch
+//! that skips a sequence number is always rejected.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +24,7 @@ impl Property for OnceInOrder {
             let sent = &facts.batches[*batch];
             if sent.forbidden {
                 return Err(format!(
-                    "{} left a sequence out and was taken",
+                    "{} skipped a sequence number but was accepted",
                     facts.name_of(*batch)
                 ));
             }
@@ -45,19 +45,19 @@ impl Property for OnceInOrder {
             let name = || facts.name_of(found.batch);
             if !there.insert(found.batch) {
                 return Err(format!(
-                    "{} is there twice, again at {}",
+                    "{} is duplicated at offset {}",
                     name(),
                     found.base
                 ));
             }
             let sent = &facts.batches[found.batch];
             if sent.forbidden {
-                return Err(format!("{} left a sequence out and is there", name()));
+                return Err(format!("{} skipped a sequence number but is in the log", name()));
             }
             let before = last.insert(sent.client, sent.order);
             if before.is_some_and(|before| before > sent.order) {
                 return Err(format!(
-                    "{} at {} comes after a later one",
+                    "{} at {} follows a batch that was sent later",
                     name(),
                     found.base
                 ));

@@ -1,5 +1,5 @@
-//! An offset never shows two values: not in one leader epoch, and on a topic that was never
-//! write-cached not at all.
+//! Property: an offset never returns two different batches within one leader epoch, or at all on a topic that never
+//! used write caching.
 
 use std::collections::BTreeMap;
 
@@ -7,12 +7,12 @@ use super::Property;
 use crate::event::{BatchId, Event, Found, Tp};
 use crate::facts::Facts;
 
-/// A leader epoch, a batch, and the offset behind it.
+/// A leader epoch, a batch and the batch's end offset.
 type Shown = (i32, BatchId, i64);
 
 #[derive(Default)]
 pub(crate) struct OneValue {
-    /// What each base offset showed: epoch, batch, end.
+    /// The batches fetched so far at each base offset.
     shown: BTreeMap<(Tp, i64), Vec<Shown>>,
 }
 
@@ -24,7 +24,7 @@ impl OneValue {
             let same = (*batch, *end) == (found.batch, found.end);
             if !same && (*epoch == found.epoch || !cached) {
                 return Err(format!(
-                    "{tp:?}: {} showed {} and shows {}, in epochs {epoch} and {}",
+                    "{tp:?}: offset {} returned {} and then {}, in epochs {epoch} and {}",
                     found.base,
                     facts.name_of(*batch),
                     facts.name_of(found.batch),
@@ -32,7 +32,7 @@ impl OneValue {
                 ));
             }
             if same && *epoch != found.epoch && !cached {
-                return Err(format!("{tp:?}: {} has changed its epoch", found.base));
+                return Err(format!("{tp:?}: the batch at offset {} changed its leader epoch", found.base));
             }
         }
         let now = (found.epoch, found.batch, found.end);

@@ -1,4 +1,4 @@
-//! No producer id is given twice, whatever has rotted of the metadata.
+//! Property: a producer ID is never allocated twice, even after metadata corruption.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +19,7 @@ impl Property for ProducerIds {
     fn observe(&mut self, _: &Facts, event: &Event) -> Result<(), String> {
         match event {
             Event::ProducerId { id } if !self.given.insert(*id) => {
-                Err(format!("producer id {id} was given twice"))
+                Err(format!("producer id {id} was allocated twice"))
             }
             _ => Ok(()),
         }

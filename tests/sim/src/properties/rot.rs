@@ -1,10 +1,9 @@
-//! What rots is named and contained: a start that is refused for it names the file, damage that a
-//! start finds names it too, and one bit takes no more than one partition out of service, one of a
-//! snapshot none. That nothing rotten is served, and that nothing else is missing, the other properties say.
+//! Property: corruption is reported and contained. A startup that fails or finds corruption names the corrupted file.
+//! One flipped bit takes at most one partition offline, and none if it is in a snapshot. Other properties check that
+//! corrupt data is never served and that nothing else is lost.
 //!
-//! Where a start could not tell all that was lost, a partition may be found to lack something when it
-//! is read: a topic is back whose deletion was lost, and its files are gone. The starts to come name
-//! what it lacks, in its own directory.
+//! After data loss of unknown extent, a deleted topic can reappear without its files, which is only discovered when it
+//! is read. Later startups may then report missing files in that partition's directory.
 
 use std::collections::BTreeSet;
 
@@ -16,12 +15,12 @@ use crate::rot::{Kind, Rotten};
 
 #[derive(Default)]
 pub(crate) struct Rot {
-    /// Partitions that could not be read after a start that could not tell all that was lost.
+    /// Partitions that were unreadable after data loss of unknown extent.
     lacking: BTreeSet<Tp>,
 }
 
 impl Rot {
-    /// Whether a sentence is of a partition that is known to lack something.
+    /// Returns whether a message refers to a partition that is known to have missing files.
     fn is_known(&self, sentence: &str) -> bool {
         let in_directory = |(topic, partition): &Tp| {
             let directory = format!("{DATA}/{topic}/{partition}/");
@@ -33,7 +32,7 @@ impl Rot {
 
 impl Property for Rot {
     fn name(&self) -> &'static str {
-        "rot"
+        "corruption"
     }
 
     fn observe(&mut self, facts: &Facts, event: &Event) -> Result<(), String> {
@@ -53,10 +52,10 @@ impl Property for Rot {
         match event {
             Event::StartRefused { reason } => {
                 if matches!(rotten.kind, Kind::Segment | Kind::Index | Kind::Snapshot) {
-                    return Err(format!("a start was refused for {path}: {reason}"));
+                    return Err(format!("corruption in {path} must not prevent startup: {reason}"));
                 }
                 if !facts.names_rot(reason) {
-                    return Err(format!("{path} has rotted and was not named: {reason}"));
+                    return Err(format!("{path} was corrupted but not reported: {reason}"));
                 }
             }
             Event::Started(started) => {
@@ -64,14 +63,14 @@ impl Property for Rot {
                 let damage: Vec<_> = damage.filter(|damage| !self.is_known(damage)).collect();
                 let named = damage.iter().any(|damage| facts.names_rot(damage));
                 if !damage.is_empty() && !named {
-                    return Err(format!("{path} has rotted and was not named: {damage:?}"));
+                    return Err(format!("{path} was corrupted but not reported: {damage:?}"));
                 }
                 let taken = started.out_of_service.len();
                 let costs = |rotten: &&Rotten| rotten.kind != Kind::Snapshot;
                 let most = facts.rot.iter().filter(costs).count();
                 if facts.rot.iter().all(Rotten::is_one_bit) && taken > most {
                     return Err(format!(
-                        "one bit of each of {} files, {path} the last, has taken out of service {:?}",
+                        "{} single-bit flips, the last in {path}, took too many partitions offline: {:?}",
                         facts.rot.len(),
                         started.out_of_service
                     ));
@@ -116,7 +115,8 @@ mod tests {
         }))
     }
 
-    /// The commit that deleted a topic rots, and the next start but one names the files that are gone.
+    /// The WAL batch that deleted a topic is corrupted, and the second startup after that reports the topic's missing
+    /// files.
     #[test]
     fn what_a_topic_lacks_that_is_back_may_be_named_in_its_own_directory_and_nothing_else() {
         let sim = Simulation::new(1);
@@ -130,12 +130,12 @@ mod tests {
         let (back, other) = ((Uuid::from_u128(1), 0), (Uuid::from_u128(2), 0));
         let gone = |tp: Tp| {
             let file = format!("{DATA}/{}/{}/00000000000000000000.log", tp.0, tp.1);
-            started(false, &format!("{file} is damaged at byte 0: it is gone"))
+            started(false, &format!("{file} is corrupt at byte 0: it is gone"))
         };
         tell(Event::Rotted(Rotten::wal("/data/wal/1.wal"))).unwrap();
-        tell(started(true, "/data/wal/1.wal is damaged at byte 4096")).unwrap();
+        tell(started(true, "/data/wal/1.wal is corrupt at byte 4096")).unwrap();
         tell(gone(back)).unwrap_err();
-        tell(started(true, "/data/wal/1.wal is damaged at byte 4096")).unwrap();
+        tell(started(true, "/data/wal/1.wal is corrupt at byte 4096")).unwrap();
         tell(unread(back)).unwrap();
         tell(gone(back)).unwrap();
         tell(gone(other)).unwrap_err();

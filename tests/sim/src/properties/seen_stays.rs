@@ -1,6 +1,6 @@
-//! What a consumer saw stays. On a write-cached topic a power cut may take it back: then a fetch
-//! that names the epoch of the consumer's last record is told that the logs part, or gets on from
-//! where they still agree.
+//! Property: records that a consumer has fetched never disappear unnoticed. On a write-cached topic a power loss may
+//! discard them. A fetch that includes the consumer's last fetched epoch must then report a diverging epoch, unless the
+//! logs still agree at the fetch offset.
 
 use std::collections::BTreeMap;
 
@@ -8,13 +8,13 @@ use super::Property;
 use crate::event::{BatchId, Event, Fetched, Tp};
 use crate::facts::Facts;
 
-/// What one consumer has of one partition, by base offset.
+/// One consumer's copy of one partition: (batch, end offset, leader epoch) by base offset.
 type Log = BTreeMap<i64, (BatchId, i64, i32)>;
 
 #[derive(Default)]
 pub(crate) struct SeenStays {
     logs: BTreeMap<(u8, Tp), Log>,
-    /// The partition as it was read last after a start: what a cut left of it.
+    /// Each partition's batches in the last full read after a startup, which are those that survived the crash.
     left: BTreeMap<Tp, BTreeMap<i64, BatchId>>,
     ends: BTreeMap<Tp, (i64, i64)>,
 }
@@ -29,13 +29,12 @@ impl SeenStays {
         if fetched.error.is_some() || fetched.last_epoch < 0 {
             return Ok(());
         }
-        // The broker agrees that the logs are one up to here: what it had at its start must be
-        // what the consumer has.
+        // The broker reported no divergence, so the consumer's last batch must match the broker's log as of startup.
         if let (Some(left), Some((start, end))) =
             (self.left.get(&fetched.tp), self.ends.get(&fetched.tp))
         {
             let last = log.range(..fetched.from).next_back();
-            // Of what was deleted meanwhile no broker knows any more where the logs parted.
+            // Divergence cannot be detected below the log start offset.
             let start = (*start).max(fetched.log_start);
             let judged = last.filter(|(base, (_, upto, _))| **base >= start && *upto <= *end);
             if let Some((base, (batch, upto, _))) = judged
@@ -43,7 +42,7 @@ impl SeenStays {
                 && left.get(base) != Some(batch)
             {
                 return Err(format!(
-                    "{:?}: client {} had {} at {base}, and no epoch told it that it is gone",
+                    "{:?}: client {} had fetched {} at {base}, which was lost without a diverging epoch being reported",
                     fetched.tp,
                     fetched.client,
                     facts.name_of(*batch)
@@ -51,7 +50,7 @@ impl SeenStays {
             }
         }
         for found in &fetched.batches {
-            // What lay there, or across it, was of a log that is gone.
+            // Batches that overlap the new one belong to a truncated log.
             log.retain(|base, (_, upto, _)| *upto <= found.base || *base >= found.end);
             log.insert(found.base, (found.batch, found.end, found.epoch));
         }
@@ -61,7 +60,7 @@ impl SeenStays {
 
 impl Property for SeenStays {
     fn name(&self) -> &'static str {
-        "seen_stays"
+        "divergence"
     }
 
     fn observe(&mut self, facts: &Facts, event: &Event) -> Result<(), String> {

@@ -1,4 +1,5 @@
-//! A fetch session lives as long as the process, and an answer in it names only what it holds.
+//! Property: a fetch session lasts as long as the broker process, and its responses contain only partitions in the
+//! session.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +9,7 @@ use crate::facts::Facts;
 
 #[derive(Default)]
 pub(crate) struct Sessions {
-    /// What each fetch under way speaks of.
+    /// The partitions covered by each in-flight fetch.
     wanted: BTreeMap<u64, BTreeSet<Tp>>,
 }
 
@@ -26,14 +27,14 @@ impl Property for Sessions {
             Event::Fetched(fetched) => {
                 let wanted = self.wanted.get(&fetched.fetch);
                 if wanted.is_some_and(|wanted| !wanted.contains(&fetched.tp)) {
-                    return Err(format!("nobody had asked for {:?}", fetched.tp));
+                    return Err(format!("the response contains unrequested partition {:?}", fetched.tp));
                 }
             }
             Event::FetchEnded { fetch, .. } => {
                 self.wanted.remove(fetch);
             }
             Event::SessionLost { code } => {
-                return Err(format!("a session of this start is refused: error {code}"));
+                return Err(format!("a fetch session was lost without a restart: error {code}"));
             }
             Event::Ended { .. } => self.wanted.clear(),
             _ => {}

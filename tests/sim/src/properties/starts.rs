@@ -1,6 +1,6 @@
-//! Every start succeeds and finds no damage, unless a disk operation was told to fail or the disk is
-//! full; a process ends itself only then. Damage is named only if an operation failed or something
-//! has rotted, and generations rise whatever happens.
+//! Property: startup fails only after an injected disk error, a full disk or injected corruption, and the process
+//! aborts only after the first two. Corruption is reported only after a disk error or injected corruption. Generations
+//! always increase.
 
 use super::Property;
 use crate::event::{Ended, Event};
@@ -11,25 +11,25 @@ pub(crate) struct Starts;
 
 impl Property for Starts {
     fn name(&self) -> &'static str {
-        "starts"
+        "startup"
     }
 
     fn observe(&mut self, facts: &Facts, event: &Event) -> Result<(), String> {
         let excused = facts.failing || facts.full;
         match event {
             Event::StartRefused { reason } if !excused && facts.rot.is_empty() => {
-                Err(format!("a start was refused: {reason}"))
+                Err(format!("startup failed: {reason}"))
             }
             Event::Ended {
                 how: Ended::Fatal(reason),
-            } if !excused => Err(format!("it ended itself: {reason}")),
+            } if !excused => Err(format!("the broker aborted: {reason}")),
             Event::Started(started)
                 if !started.damage.is_empty() && !facts.failing && facts.rot.is_empty() =>
             {
-                Err(format!("damage where there is none: {:?}", started.damage))
+                Err(format!("corruption was reported but none was injected: {:?}", started.damage))
             }
             Event::Started(started) if started.generation <= facts.generation => Err(format!(
-                "generation {} comes after {}",
+                "generation {} is not greater than the previous generation {}",
                 started.generation, facts.generation
             )),
             _ => Ok(()),

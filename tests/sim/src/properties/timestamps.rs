@@ -1,4 +1,4 @@
-//! ListOffsets by time agrees with the log.
+//! Property: ListOffsets by timestamp agrees with the log.
 
 use super::Property;
 use crate::event::Event;
@@ -28,7 +28,7 @@ impl Property for Timestamps {
                     let expected = hits.take(1).next().unwrap_or((-1, -1));
                     if (*offset, *timestamp) != expected {
                         return Err(format!(
-                            "{:?}: the first record at {asked} or later is {expected:?}, and {:?} was told",
+                            "{:?}: the first record at {asked} or later is {expected:?}, but ListOffsets returned {:?}",
                             read.tp,
                             (offset, timestamp)
                         ));
@@ -43,7 +43,7 @@ impl Property for Timestamps {
                 timestamp,
             } if *offset >= 0 => {
                 if timestamp < asked {
-                    return Err(format!("{tp:?}: {timestamp} was told for {asked}"));
+                    return Err(format!("{tp:?}: ListOffsets returned {timestamp}, before the target {asked}"));
                 }
                 Ok(())
             }

@@ -1,5 +1,5 @@
-//! Transactions: all of one is read or nothing, together with its offset; nothing that nobody has asked to
-//! commit, and nothing of a producer that was fenced before it did; and none stands in the way for ever.
+//! Property: transactions are atomic, including their offset commit. A transaction is visible only if its producer
+//! requested the commit before being fenced, and no transaction blocks the last stable offset forever.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,27 +7,27 @@ use super::Property;
 use crate::event::{Event, TransactionsRead};
 use crate::facts::Facts;
 
-/// What is known of a transaction.
+/// The model's state for one transaction.
 #[derive(Debug, Default)]
 struct Known {
     id: u8,
-    /// The producer id and epoch that it began with.
+    /// The producer ID and epoch at the start of the transaction.
     given: (i64, i16),
     /// Acknowledged records by partition.
     wrote: BTreeMap<i32, BTreeSet<u64>>,
     has_offset: bool,
-    /// Its producer asked to commit it, before anybody took the id.
+    /// Whether the producer requested a commit before being fenced.
     may_commit: bool,
-    /// And was told that it did.
+    /// Whether the commit was acknowledged.
     is_committed: bool,
-    /// Somebody took the id after its producer.
+    /// Whether another producer has since initialized the transactional ID.
     is_fenced: bool,
 }
 
 #[derive(Default)]
 pub(crate) struct Transactions {
     known: BTreeMap<u64, Known>,
-    /// Rot may have taken anything.
+    /// Whether checks are disabled because corruption may have destroyed any data.
     is_blind: bool,
 }
 
@@ -67,7 +67,7 @@ impl Property for Transactions {
                 self.known.entry(*transaction).or_default().is_committed = true;
             }
             Event::TransactionalIdTaken { id, given } => {
-                // Answers may overtake one another: the ids and epochs tell who came last.
+                // Responses can be reordered, so use the producer ID and epoch to decide which producer is newer.
                 let own = self.known.values_mut().filter(|known| known.id == *id);
                 for known in own.filter(|known| known.given < *given) {
                     known.is_fenced = true;
@@ -91,7 +91,7 @@ impl Transactions {
                 .is_some_and(|known| known.may_commit)
             {
                 return Err(format!(
-                    "transaction {transaction} is read, and nobody who might has committed it"
+                    "transaction {transaction} is visible, but no unfenced producer committed it"
                 ));
             }
         }
@@ -101,7 +101,7 @@ impl Transactions {
         if !read.is_settled {
             let is_disturbed = facts.full || facts.failing || facts.slow_until_ns.is_some();
             let message =
-                "a transaction that nobody ends stands before committed records".to_owned();
+                "a hanging transaction blocks the last stable offset".to_owned();
             return if is_disturbed { Ok(()) } else { Err(message) };
         }
         for (transaction, known) in &self.known {
@@ -112,7 +112,7 @@ impl Transactions {
         self.check_offsets(read, &visible)
     }
 
-    /// The offset of each id's group is of its last transaction that committed one.
+    /// Checks that each transactional ID's group has the offset of the last committed transaction that included one.
     fn check_offsets(
         &self,
         read: &TransactionsRead,
@@ -124,16 +124,16 @@ impl Transactions {
             let own = own.filter(|(_, known)| known.id == id && known.has_offset);
             let counts = own
                 .filter(|(transaction, known)| known.is_committed || visible.contains(transaction));
-            let last = counts.map(|(transaction, _)| i64::try_from(*transaction).expect("few"));
+            let last = counts.map(|(transaction, _)| i64::try_from(*transaction).expect("value fits"));
             let last = last.max().unwrap_or(-1);
             let found = u64::try_from(*offset)
                 .ok()
                 .and_then(|offset| self.known.get(&offset));
-            // One without records may have committed, and nobody was told.
+            // A transaction without records may have committed without an acknowledgement.
             let may_be = found.is_some_and(|known| known.may_commit && known.wrote.is_empty());
             if *offset != last && !(may_be && *offset > last) {
                 return Err(format!(
-                    "the offset of id {id} is {offset}, and transaction {last} was the last with one"
+                    "the offset of id {id} is {offset}, but the last committed transaction with an offset is {last}"
                 ));
             }
         }
@@ -141,7 +141,7 @@ impl Transactions {
     }
 }
 
-/// All acknowledged records of a transaction are there, each once and in order.
+/// Checks that all acknowledged records of a transaction are visible, exactly once and in order.
 fn is_whole(transaction: u64, known: &Known, read: &TransactionsRead) -> Result<(), String> {
     for (partition, records) in (0..).zip(&read.partitions) {
         let found = records.iter().filter(|(of, _)| *of == transaction);
@@ -150,7 +150,7 @@ fn is_whole(transaction: u64, known: &Known, read: &TransactionsRead) -> Result<
         let wrote: Vec<u64> = wrote.into_iter().flatten().copied().collect();
         if found != wrote {
             return Err(format!(
-                "transaction {transaction} committed {wrote:?} to partition {partition}, and {found:?} is read"
+                "transaction {transaction} committed {wrote:?} to partition {partition}, but {found:?} was fetched"
             ));
         }
     }

@@ -1,5 +1,5 @@
-//! With the machine off, `verify` finds nothing in the files of topics that live, unless something
-//! has rotted.
+//! Property: offline verification finds no problems in the files of existing topics, unless corruption or a disk error
+//! was injected.
 
 use super::Property;
 use crate::event::Event;

@@ -1,5 +1,5 @@
-//! High watermarks: the last stable offset never passes it, it shows no less than what acks=all
-//! has acknowledged, and it never falls but where a power cut took a write-cached tail.
+//! Property: the high watermark is at least the last stable offset, covers everything acknowledged with acks=all, and
+//! only decreases when a power loss discards a write-cached tail.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use crate::facts::Facts;
 
 #[derive(Default)]
 pub(crate) struct Watermarks {
-    /// In this life of the process: told when, and how far.
+    /// The highest high watermark returned by the current process, per partition.
     highest: BTreeMap<Tp, i64>,
 }
 
@@ -17,7 +17,7 @@ impl Watermarks {
     fn tell(&mut self, tp: Tp, high: i64, stable: i64, start: i64) -> Result<(), String> {
         if stable > high || start > high {
             return Err(format!(
-                "{tp:?}: log start {start}, stable {stable}, high {high}"
+                "{tp:?}: log start offset {start} or last stable offset {stable} exceeds high watermark {high}"
             ));
         }
         let highest = self.highest.entry(tp).or_insert(high);
@@ -39,7 +39,7 @@ impl Property for Watermarks {
                     && last.end > fetched.high_watermark
                 {
                     return Err(format!(
-                        "{:?}: {} is above the high watermark",
+                        "{:?}: the batch at {} extends past the high watermark",
                         fetched.tp, last.base
                     ));
                 }

@@ -1,5 +1,5 @@
-//! A parked fetch is answered soon after a record that it waits for was acknowledged by acks=all,
-//! and never long after its wait is over.
+//! Property: a long-polling fetch completes soon after a matching record is acknowledged with acks=all, and never long
+//! after its maximum wait time.
 
 use std::collections::BTreeMap;
 
@@ -7,13 +7,12 @@ use super::Property;
 use crate::event::{Event, Tp};
 use crate::facts::Facts;
 
-/// How long an answer may take on a disk that nothing slows down, behind readers who take their
-/// time and hold the memory for replies meanwhile.
+/// The allowed response delay without disk faults. Includes waiting for slow readers that hold response memory.
 const SLACK_NS: u64 = 100_000_000;
 
 struct Parked {
     wants: Vec<(Tp, i64)>,
-    /// By then it is to be answered.
+    /// The deadline for the response.
     due_ns: u64,
 }
 
@@ -24,7 +23,7 @@ pub(crate) struct Woken {
 
 impl Property for Woken {
     fn name(&self) -> &'static str {
-        "woken"
+        "fetch_wakeup"
     }
 
     fn observe(&mut self, facts: &Facts, event: &Event) -> Result<(), String> {
@@ -62,12 +61,13 @@ impl Property for Woken {
                     && !facts.was_slow_lately()
                 {
                     return Err(format!(
-                        "a fetch was answered {} ms late",
+                        "a fetch completed {} ms late",
                         (facts.now_ns - parked.due_ns) / 1_000_000
                     ));
                 }
             }
-            // After a start this is hundreds of reads of the WAL, during which it may hold all memory for replies.
+            // Extend the deadlines: after a restart, a full scan takes hundreds of WAL reads and may hold all response
+            // memory.
             Event::PartitionScanned { took_ns } => {
                 for parked in self.parked.values_mut() {
                     parked.due_ns += took_ns;

@@ -1,4 +1,5 @@
-//! One bad day at a time: each is named to operators, and none loses or alters a record.
+//! Failure scenarios, one per test. Each failure must be reported in the shadow's status and must not lose or change
+//! records.
 
 use std::num::NonZeroU64;
 
@@ -10,7 +11,7 @@ use tailwater_shards::sim::{CutKind, CutMoment};
 use crate::lab::{Lab, committed, connect};
 use crate::source::{Source, TOPIC};
 
-/// A shadow that has copied three records.
+/// Returns a shadow that has copied three records.
 fn caught_up() -> Lab {
     let mut lab = Lab::new(1);
     lab.change(|source| source.partitions[0].produce(3, 8, None));
@@ -19,7 +20,7 @@ fn caught_up() -> Lab {
     lab
 }
 
-/// It says so, and serves the three records.
+/// Asserts that the status reports a problem containing `says` and that the three records are still served.
 fn assert_stalled(lab: &mut Lab, says: &str) {
     lab.wait(10);
     let problem = lab.status().problem.unwrap();
@@ -45,8 +46,8 @@ fn a_topic_that_only_seems_deleted_stays_and_a_deleted_one_goes() {
             (source.denies, source.is_stale, source.cluster) = (false, false, "first")
         });
     };
-    seems_deleted(|source| source.denies = true, "the right READ");
-    seems_deleted(|source| source.is_stale = true, "do not agree");
+    seems_deleted(|source| source.denies = true, "READ permission");
+    seems_deleted(|source| source.is_stale = true, "disagree");
     seems_deleted(
         |source| (source.cluster, source.partitions) = ("second", Vec::new()),
         "cluster second",
@@ -109,7 +110,7 @@ fn damaged_batches_and_old_formats_are_refused_by_name() {
         source.damages = u32::MAX;
         source.partitions[0].produce(1, 8, None);
     });
-    assert_stalled(&mut lab, "asked for again");
+    assert_stalled(&mut lab, "; fetching");
     lab.change(|source| {
         let batch = &mut source.partitions[0].batches[1].1;
         *batch = [&batch[..16], &[1], &batch[17..]].concat().into();
@@ -154,7 +155,7 @@ fn a_topic_of_the_same_name_is_left_as_it_is() {
     (0..3).for_each(|_| lab.sim.run(produce()).unwrap());
     lab.config.shadow = shadow;
     lab.restart();
-    assert_stalled(&mut lab, "here already");
+    assert_stalled(&mut lab, "already exists");
     lab.sim
         .run(async { connect().await?.delete_topic(TOPIC).await })
         .unwrap();
@@ -216,7 +217,7 @@ fn a_promotion_in_a_transaction_ends_the_same_wherever_the_power_fails() {
             let of = &mut source.partitions[0];
             of.elect(0);
             of.produce(2, 8, Some(7));
-            // The first producers of the shadow's first two starts have these ids, too.
+            // The first producer IDs that the shadow allocates in its first two generations collide with these.
             for generation in [1, 2] {
                 let record = NewRecord {
                     timestamp: 1,
@@ -243,7 +244,7 @@ fn a_promotion_in_a_transaction_ends_the_same_wherever_the_power_fails() {
             lab.promote().unwrap();
         }
         lab.sim.run(produce()).unwrap();
-        // Nothing that the source does reaches it any more.
+        // After promotion, changes at the source have no effect.
         lab.change(|source| source.partitions[0].elect(3));
         lab.wait(3);
         lab.change(|source| source.partitions.clear());
@@ -262,7 +263,7 @@ fn a_promotion_in_a_transaction_ends_the_same_wherever_the_power_fails() {
                 ),
                 (2, 1)
             );
-            return assert!(nth > 5, "a promotion has more steps");
+            return assert!(nth > 5, "promotion should take more than five disk operations");
         }
     }
 }

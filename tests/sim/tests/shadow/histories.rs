@@ -1,5 +1,6 @@
-//! Random histories. Whenever the source rests the shadow comes to be the same: batch for batch, in its epochs and
-//! log starts, and to a reader of committed records. It never asks again for what it had asked on from.
+//! Random histories. Whenever the source is idle, the shadow must converge to the same batches, leader epochs, log
+//! start offsets and committed records. It must never fetch again from below an offset that it has already fetched
+//! from.
 
 use std::time::Duration;
 
@@ -29,7 +30,7 @@ fn step(source: &mut Source) {
         187..191 => source.damages += 1,
         191..198 => source.is_down = below(4) == 0,
         198 => source.partitions.push(Partition::default()),
-        // Fetches by name cannot tell a topic from the one before it.
+        // Old sources are fetched by topic name, which cannot distinguish a recreated topic.
         _ if source.is_old => {}
         _ => {
             (source.topic_id, source.partitions) =
@@ -68,7 +69,7 @@ fn history(seed: u64) -> Result<(), String> {
     Ok(())
 }
 
-/// Others with `SHADOW_SEEDS=FROM..TO`.
+/// Set `SHADOW_SEEDS=FROM..TO` to run other seeds.
 #[test]
 fn a_shadow_comes_to_be_what_its_source_is() {
     let seeds = std::env::var("SHADOW_SEEDS").unwrap_or_else(|_| "0..40".to_owned());

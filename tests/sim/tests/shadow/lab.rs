@@ -1,4 +1,4 @@
-//! A source, a shadow of it, and a client of the shadow.
+//! The test fixture: a source cluster, its shadow, and a client of the shadow.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -18,13 +18,13 @@ use crate::source::{FIRST_PORT, Shared, Source, TOPIC, listen};
 
 const PORT: u16 = 9092;
 
-/// By then a shadow has caught up with a source that rests, whatever its pauses have grown to.
+/// The time within which a shadow must catch up with an idle source, even at its maximum backoff.
 const CATCH_UP_SECONDS: u32 = 40;
 
 pub struct Lab {
     pub sim: Simulation,
     pub source: Shared,
-    /// For the next start.
+    /// The configuration for the next startup.
     pub config: ServerConfig,
     process: Option<Process>,
 }
@@ -77,7 +77,7 @@ fn config() -> ServerConfig {
 }
 
 impl Lab {
-    /// A source with two empty partitions, and no shadow yet.
+    /// Creates a source with two empty partitions. The shadow is not started yet.
     pub fn new(seed: u64) -> Self {
         let source = Source {
             cluster: "first",
@@ -103,7 +103,7 @@ impl Lab {
             .is_some_and(|process| self.sim.is_running(process))
     }
 
-    /// Kills the shadow if it runs, and starts it.
+    /// Starts the shadow, killing it first if it is running.
     pub fn restart(&mut self) {
         if let Some(process) = self.process.filter(|_| self.is_running()) {
             self.sim.kill(process);
@@ -118,7 +118,7 @@ impl Lab {
         self.sim.run_for(Duration::from_secs(seconds));
     }
 
-    /// Changes the source, with the simulation's clock and dice.
+    /// Modifies the source inside the simulation, so that `change` can use the simulated clock and randomness.
     pub fn change(&mut self, change: impl FnOnce(&mut Source) + 'static) {
         let source = Rc::clone(&self.source);
         self.sim
@@ -147,7 +147,7 @@ impl Lab {
         })
     }
 
-    /// Waits until the shadow is to every reader what its source is.
+    /// Waits until the shadow and the source look the same to any consumer.
     pub fn catch_up(&mut self) -> Result<(), String> {
         let mut outcome = Ok(());
         for _ in 0..CATCH_UP_SECONDS {
@@ -179,7 +179,7 @@ async fn compare(partitions: Vec<Partition>) -> Result<(), Box<dyn std::error::E
         .map(|of| (of.epoch(), (of.start, of.last_stable_offset())))
         .collect();
     if found != wanted {
-        return Err(format!("epochs, starts and stable ends are {found:?}, not {wanted:?}").into());
+        return Err(format!("leader epochs, log start offsets and last stable offsets are {found:?}, expected {wanted:?}").into());
     }
     for (index, of) in (0..).zip(&partitions) {
         let mut left = of.from(of.start);
@@ -193,7 +193,7 @@ async fn compare(partitions: Vec<Partition>) -> Result<(), Box<dyn std::error::E
             let wanted: Vec<&[u8]> = left[..count].iter().map(|(_, bytes)| &bytes[..]).collect();
             if bytes != wanted.concat() {
                 return Err(format!(
-                    "partition {index} has other batches from {}",
+                    "partition {index} differs from the source from offset {}",
                     first.base_offset
                 )
                 .into());
@@ -201,13 +201,13 @@ async fn compare(partitions: Vec<Partition>) -> Result<(), Box<dyn std::error::E
             left = &left[count..];
         }
         if committed(index, of.start).await? != of.committed() {
-            return Err(format!("partition {index} has other committed records").into());
+            return Err(format!("partition {index} has different committed records than the source").into());
         }
     }
     Ok(())
 }
 
-/// The offsets of the shadow's committed records.
+/// Returns the offsets of the shadow's committed records.
 pub async fn committed(index: i32, from: i64) -> Result<Vec<i64>, Error> {
     let (mut consumer, mut offsets) = (Consumer::new(connect().await?), Vec::new());
     consumer.assign(&TOPIC.into(), index, from);

@@ -1,5 +1,5 @@
-//! A whole shadow, sockets and all, beside a model of its source: two brokers that change their leader and their
-//! history at random, while the shadow is killed and loses its power.
+//! Simulates a complete shadow broker, including its network layer, against a model of its source. The two source
+//! brokers randomly change leaders and truncate their logs, while the shadow suffers kills and power losses.
 #![allow(
     unreachable_pub,
     clippy::unwrap_used,

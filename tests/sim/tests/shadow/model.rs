@@ -1,4 +1,4 @@
-//! What the source has, and what a reader of it would get.
+//! A model of a source partition and of the records that consumers can read from it.
 
 use bytes::Bytes;
 use tailwater_record::{
@@ -15,11 +15,11 @@ pub struct Partition {
     pub leader: i32,
     pub start: i64,
     pub end: i64,
-    /// Those below the start too.
+    /// All batches, including those below the log start offset.
     pub batches: Vec<(BatchHeader, Bytes)>,
-    /// Where each epoch after 0 began; an epoch is its place here plus one. None for one that was taken back.
+    /// The start offset of each leader epoch, where epoch = index + 1. `None` for an epoch that was truncated away.
     began: Vec<Option<i64>>,
-    /// The greatest offset that was asked for in this history.
+    /// The highest fetch offset since the last truncation.
     pub asked: i64,
 }
 
@@ -37,7 +37,7 @@ impl Partition {
         self.batches.push((header, batch.into()));
     }
 
-    /// Records of so many bytes each, in the transaction of a producer or in none.
+    /// Appends a batch of `records` records of about `bytes` bytes each. It is transactional if `producer` is set.
     pub fn produce(&mut self, records: usize, bytes: usize, producer: Option<i64>) {
         let mut batch = BatchBuilder::new();
         if let Some(id) = producer {
@@ -85,7 +85,8 @@ impl Partition {
             .for_each(|began| *began = began.filter(|at| *at < self.end));
         self.began.push(Some(self.end));
         self.leader = below(2) as i32;
-        // Of a transaction that is open again and began in deleted records, no two replicas need know the same.
+        // Abort transactions that truncation has reopened and that began below the log start offset, because replicas
+        // need not agree about them.
         for at in 0..self.batches.len() {
             let header = self.batches[at].0;
             if header.base_offset < self.start && self.is_committed(&header).is_none() {
@@ -94,7 +95,7 @@ impl Partition {
         }
     }
 
-    /// The greatest epoch up to this one, and its end.
+    /// Returns the largest leader epoch not above `epoch`, and its end offset.
     pub fn epoch_end(&self, epoch: i32) -> (i32, i64) {
         let (before, after) = self.began.split_at(epoch as usize);
         let had = before
@@ -113,7 +114,7 @@ impl Partition {
             .partition_point(|(header, _)| header.next_offset() <= offset)..]
     }
 
-    /// Whether a batch's records count; none while its transaction is open.
+    /// Returns whether a batch is committed, or `None` while its transaction is open.
     fn is_committed(&self, batch: &BatchHeader) -> Option<bool> {
         if !batch.attributes.is_transactional() {
             return Some(true);
@@ -134,7 +135,7 @@ impl Partition {
             .max(self.start)
     }
 
-    /// The offsets of the records that a reader of committed ones gets.
+    /// Returns the offsets that a `read_committed` consumer would receive.
     pub fn committed(&self) -> Vec<i64> {
         let readable = self.start..self.last_stable_offset();
         let headers = self.from(self.start).iter().map(|(header, _)| header);

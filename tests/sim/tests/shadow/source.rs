@@ -1,5 +1,5 @@
-//! The source on the simulated network: two brokers with one topic. They answer only what a consumer asks, and fail
-//! the test at anything else.
+//! A mock source cluster on the simulated network: two brokers and one topic. It handles only consumer requests and
+//! panics on any other.
 
 use std::cell::RefCell;
 use std::net::SocketAddr;
@@ -39,16 +39,16 @@ pub const FIRST_PORT: u16 = 7000;
 pub struct Source {
     pub cluster: &'static str,
     pub topic_id: Uuid,
-    /// None: the topic is deleted.
+    /// The topic's partitions; empty if the topic is deleted.
     pub partitions: Vec<Partition>,
-    /// Its fetches do not tell where histories part, as before Kafka 2.8.
+    /// Whether fetch responses lack the diverging epoch, as before Kafka 2.8.
     pub is_old: bool,
     pub is_down: bool,
-    /// The user has lost all rights.
+    /// Whether requests for the topic fail authorization.
     pub denies: bool,
-    /// The first broker has not heard of the topic.
+    /// Whether the first broker has stale metadata without the topic.
     pub is_stale: bool,
-    /// So many of the next answers with records have a flipped bit.
+    /// The number of upcoming non-empty fetch responses in which to flip a bit.
     pub damages: u32,
     pub throttle_ms: i32,
     pub fetches: u64,
@@ -117,7 +117,7 @@ async fn serve(source: Shared, node: i32, stream: Stream) -> Option<()> {
             ApiKey::Fetch => fetch(&source, node, &body(frame, version))
                 .await
                 .encode(&mut out, version),
-            other => panic!("a shadow has sent {other:?}"),
+            other => panic!("unexpected request from the shadow: {other:?}"),
         };
         encoded.unwrap();
         let length = Bytes::copy_from_slice(&(out.len() as u32).to_be_bytes());
@@ -137,7 +137,7 @@ fn name() -> TopicName {
     TopicName(TOPIC.into())
 }
 
-/// Segments are short, so that truncations cross them.
+/// Returns a short `segment.ms`, so that truncations cross segment boundaries.
 fn configs() -> DescribeConfigsResponse {
     let config = DescribeConfigsResourceResult::default()
         .with_name("segment.ms".into())
@@ -150,7 +150,7 @@ fn configs() -> DescribeConfigsResponse {
 }
 
 async fn fetch(source: &Shared, node: i32, request: &FetchRequest) -> FetchResponse {
-    assert_eq!(request.replica_id.0, -1, "it reads as a consumer");
+    assert_eq!(request.replica_id.0, -1, "the shadow must fetch as a consumer");
     source.borrow_mut().fetches += 1;
     let topics = request.topics.iter().map(|topic| {
         let answer = |wanted| {
@@ -165,7 +165,7 @@ async fn fetch(source: &Shared, node: i32, request: &FetchRequest) -> FetchRespo
             .with_partitions(topic.partitions.iter().map(answer).collect())
     });
     let response = FetchResponse::default().with_responses(topics.collect());
-    // Much may change while an answer is on its way.
+    // Delay the response, so that the source can change while it is in flight.
     sleep(Duration::from_millis(
         below(if below(20) == 0 { 600 } else { 60 }) as u64,
     ))
@@ -194,7 +194,7 @@ impl Source {
     fn metadata(&self, node: i32, request: &MetadataRequest) -> MetadataResponse {
         assert!(
             !request.allow_auto_topic_creation,
-            "it makes nothing at the source"
+            "the shadow must not auto-create topics at the source"
         );
         let broker = |id: i32| {
             MetadataResponseBroker::default()
@@ -303,10 +303,10 @@ impl Source {
         if !(of.start..=of.end).contains(&offset) {
             return Err(code::OFFSET_OUT_OF_RANGE);
         }
-        // From the start it copies again on purpose, after compaction has overtaken it.
+        // Refetching from the log start offset is allowed: the shadow does so after compaction has overtaken it.
         assert!(
             offset >= of.asked || offset == of.start,
-            "it had asked on from {}, and has lost all from {offset}",
+            "the shadow had fetched from offset {} but went back to {offset}",
             of.asked
         );
         of.asked = offset;
@@ -327,7 +327,7 @@ impl Source {
         );
         if first > 0 && self.damages > 0 {
             self.damages -= 1;
-            // In the offset, the length, the epoch, or under the checksum.
+            // Corrupt the base offset, the length, the leader epoch or a byte covered by the checksum.
             records[[3, 11, 13, first - 1][below(4)]] ^= 4;
         }
         Ok(answer.with_records(Some(records.into())))

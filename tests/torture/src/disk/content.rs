@@ -1,11 +1,11 @@
-//! A file's bytes: what reads see, what a power cut cannot take, and what lies between.
+//! A simulated file's contents: the bytes that reads see, the durable bytes, and the unsynced changes between them.
 
 use super::Mood;
 use crate::rng::Rng;
 
-/// What a disk writes as one.
+/// The unit of atomic writes.
 const SECTOR_BYTES: usize = 512;
-/// Each block of a write meets its own fate.
+/// A power cut keeps, loses or tears each block of this size independently.
 const BLOCK_BYTES: usize = 4096;
 
 #[derive(Debug)]
@@ -14,7 +14,7 @@ enum Change {
     Length(usize),
 }
 
-/// What became of the changes that no sync had covered.
+/// Counts of the unsynced changes that a power cut kept, lost or tore.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Toll {
     pub(crate) blocks_kept: u64,
@@ -29,7 +29,7 @@ pub(crate) struct Toll {
 pub(crate) struct Content {
     pub(crate) now: Vec<u8>,
     safe: Vec<u8>,
-    /// Since the last sync, oldest first, numbered by arrival.
+    /// Changes since the last sync, oldest first, with their sequence numbers.
     unsynced: Vec<(u64, Change)>,
 }
 
@@ -52,7 +52,7 @@ impl Content {
         self.unsynced.push((number, Change::Length(length)));
     }
 
-    /// Makes safe what arrived before `number`.
+    /// Makes the changes before sequence number `number` durable.
     pub(crate) fn sync(&mut self, number: u64) {
         let covered = self.unsynced.partition_point(|(n, _)| *n < number);
         for (_, change) in self.unsynced.drain(..covered) {
@@ -63,7 +63,7 @@ impl Content {
         }
     }
 
-    /// The power fails: of what was not synced any part may be there, in any order.
+    /// Simulates a power cut: any subset of the unsynced changes may survive, regardless of their order.
     pub(crate) fn cut(&mut self, rng: &mut Rng, mood: &Mood, toll: &mut Toll) {
         for (_, change) in std::mem::take(&mut self.unsynced) {
             match change {
@@ -92,7 +92,7 @@ impl Content {
         self.now.clone_from(&self.safe);
     }
 
-    /// One written block is there, is not, or is there in part.
+    /// Keeps, loses or tears one unsynced block.
     fn settle(&mut self, rng: &mut Rng, mood: &Mood, at: usize, block: &[u8], toll: &mut Toll) {
         let torn = rng.chance(mood.torn);
         let kept = rng.chance(mood.data);
@@ -128,7 +128,7 @@ mod tests {
         file.cut(&mut Rng::new(1), &NOTHING, &mut toll);
         assert_eq!(
             file.now, [1; 8192],
-            "the sync at 2 covers what came before it only"
+            "the sync at 2 covers only earlier writes"
         );
         assert_eq!((toll.blocks_lost, toll.sizes_lost), (2, 1));
     }

@@ -1,8 +1,8 @@
-//! A disk that keeps its word and no more: what was synced survives a power cut, of everything
-//! else any part may be lost, torn or there before what came earlier.
+//! A simulated disk with only the minimum durability guarantees: synced changes survive a power cut, and any other
+//! change may be lost, torn or reordered.
 //!
-//! Data and size of a file are safe once the file is synced; a name, a rename or an unlink once
-//! the directory is. A sync covers what had arrived before it was asked for.
+//! A file's data and size are durable once the file is synced. A new name, rename or unlink is durable once the
+//! directory is synced. A sync covers the changes that arrived before it was requested.
 
 mod content;
 mod mount;
@@ -18,7 +18,8 @@ use crate::rng::Rng;
 use content::Content;
 use names::{Names, Slot};
 
-/// How likely each kind of unsynced change is to stay, in percent; drawn anew for each cut.
+/// The probabilities, in percent, that each kind of unsynced change survives or is torn. Chosen randomly for each power
+/// cut.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Mood {
     data: u64,
@@ -49,17 +50,17 @@ impl Mood {
     }
 }
 
-/// Syncs that are answered and not carried out: a bug planted below the broker, which is the
-/// same to its data as a sync that it forgot.
+/// The kind of sync that the disk acknowledges but skips. This injected bug has the same effect on the data as a
+/// missing fsync in the broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Planted {
-    /// Of the write-ahead log's files.
+    /// Skip syncs of WAL files.
     Wal,
-    /// Of directories.
+    /// Skip syncs of directories.
     Directory,
-    /// Of segments.
+    /// Skip syncs of segments.
     Segment,
-    /// Of checkpoints.
+    /// Skip syncs of checkpoints.
     Checkpoint,
 }
 
@@ -74,10 +75,10 @@ impl Planted {
     }
 }
 
-/// What it holds unless told otherwise: more than any run writes.
+/// Default capacity, which is more than any run writes.
 const CAPACITY_BYTES: u64 = 16 << 30;
 
-/// The root directory's inode, as FUSE numbers it.
+/// The FUSE inode number of the root directory.
 pub(crate) const ROOT: u64 = 1;
 
 #[derive(Debug)]
@@ -85,24 +86,24 @@ struct Inode {
     /// `None` for a directory.
     content: Option<Content>,
     mode: u16,
-    /// Where it was made or moved to last.
+    /// The path at which the inode was created, or to which it was last renamed.
     path: String,
 }
 
-/// The whole disk, in memory.
+/// The in-memory simulated disk.
 #[derive(Debug)]
 pub(crate) struct Disk {
     inodes: BTreeMap<u64, Inode>,
     names: Names,
     next_inode: u64,
-    /// Counts changes and syncs, in the order in which they arrive.
+    /// Sequence counter for changes and syncs, in arrival order.
     arrivals: u64,
     planted: Option<Planted>,
-    /// How often the power has failed.
+    /// Number of power cuts so far.
     cuts: u64,
-    /// What it holds at most, all files together.
+    /// Maximum total size of all files.
     pub(crate) capacity_bytes: u64,
-    /// Writes refused because it was full.
+    /// Number of writes rejected because the disk was full.
     pub(crate) refused: u64,
     pub(crate) syncs: u64,
     pub(crate) syncs_skipped: u64,
@@ -143,7 +144,7 @@ impl Disk {
         self.names.now.values().any(|named| *named == inode)
     }
 
-    /// Writes, if there is room: whether there was.
+    /// Writes `bytes` if there is enough free space and returns whether there was. Returns `None` for an unknown file.
     fn write(&mut self, inode: u64, at: usize, bytes: &[u8]) -> Option<bool> {
         let number = self.arrive();
         let length = self.content(inode)?.now.len();
@@ -207,7 +208,7 @@ impl Disk {
         self.inodes.get_mut(&inode)?.content.as_mut()
     }
 
-    /// A sync is asked for: what it will have to cover when it is carried out.
+    /// Starts a sync and returns the sequence number that it covers up to: 0 if the injected bug skips it.
     fn ask_sync(&mut self, inode: u64) -> Option<u64> {
         let asked = self.inodes.get(&inode)?;
         let directory = asked.content.is_none();
@@ -225,7 +226,7 @@ impl Disk {
         }
     }
 
-    /// The power fails.
+    /// Simulates a power cut.
     pub(crate) fn cut(&mut self, rng: &mut Rng) -> Toll {
         self.cuts += 1;
         let (mood, mut toll) = (Mood::drawn(rng), Toll::default());

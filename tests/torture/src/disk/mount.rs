@@ -1,4 +1,4 @@
-//! The disk as a mounted file system. Every request goes to it: the kernel caches nothing.
+//! Mounts the simulated disk with FUSE. Kernel caching is disabled, so every operation reaches the disk.
 
 use std::ffi::OsStr;
 use std::io;
@@ -19,22 +19,22 @@ use super::{Disk, ROOT};
 use crate::failure::{Failure, fail};
 
 const BLOCK_BYTES: u32 = 4096;
-/// A sync takes this long, so that there is always something on its way when the power fails.
+/// Duration of a sync, long enough that some I/O is always in flight at a power cut.
 const SYNC_TIME: Duration = Duration::from_micros(300);
 
 type Shared = Arc<Mutex<Disk>>;
 
-/// Syncs on their way: inode, what they cover, whom to answer. One after the other.
+/// Queue of in-flight syncs, processed in order. Each has an inode, a sequence number and a reply handle.
 type Syncs = Sender<(u64, u64, ReplyEmpty)>;
 
 struct Served {
     disk: Shared,
-    /// How often the power had failed when this was mounted.
+    /// The disk's power cut count at mount time.
     cuts: u64,
     syncs: Syncs,
 }
 
-/// A disk that is mounted until this is dropped.
+/// A mount of the simulated disk, unmounted on drop.
 pub(crate) struct Mount {
     session: Option<BackgroundSession>,
 }
@@ -71,25 +71,25 @@ impl Mount {
                 session: Some(session),
             }),
             Err(error) => fail(format!(
-                "no file system of ours can be mounted at {}: {error}. It takes /dev/fuse \
+                "cannot mount the simulated disk at {}: {error}. This needs /dev/fuse \
                  (`modprobe fuse`; in a container `--device /dev/fuse --cap-add SYS_ADMIN`) and root",
                 at.display()
             )),
         }
     }
 
-    /// Takes it away at once. Whoever still has a file of it open, as the kernel may have for a
-    /// killed process, reaches the disk no more once `Disk::cut` has been called.
+    /// Detaches the mount immediately. Files that are still open, as the kernel may keep them for a killed process, can
+    /// no longer modify the disk once `Disk::cut` has been called.
     pub(crate) fn unmount(mut self, at: &Path) -> Result<(), Failure> {
         rustix::mount::unmount(at, rustix::mount::UnmountFlags::DETACH).map_err(io::Error::from)?;
-        // Its thread ends with the last such file.
+        // The FUSE session's thread exits when the last open file is closed.
         drop(self.session.take());
         Ok(())
     }
 }
 
 fn lock(disk: &Shared) -> MutexGuard<'_, Disk> {
-    disk.lock().expect("no holder panics")
+    disk.lock().expect("the lock is not poisoned")
 }
 
 fn slot(parent: INodeNo, name: &OsStr) -> Slot {
@@ -126,7 +126,7 @@ impl Served {
         lock(&self.disk)
     }
 
-    /// The disk, unless its power has failed since this was mounted.
+    /// Returns the disk, or `None` if there has been a power cut since it was mounted.
     fn powered(&self) -> Option<MutexGuard<'_, Disk>> {
         let disk = self.disk();
         (disk.cuts == self.cuts).then_some(disk)
@@ -390,12 +390,12 @@ impl Filesystem for Served {
         _mode: i32,
         reply: ReplyEmpty,
     ) {
-        // Space is always there; sizes stay, as KEEP_SIZE asks.
+        // Space need not be reserved, and KEEP_SIZE leaves the file size unchanged.
         reply.ok();
     }
 }
 
-/// Nothing is cached, and writes to one file go side by side.
+/// Open flags that bypass the page cache and allow parallel writes to one file.
 const DIRECT: FopenFlags =
     FopenFlags::FOPEN_DIRECT_IO.union(FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES);
 
@@ -406,9 +406,9 @@ mod tests {
     #[test]
     fn a_mount_that_is_impossible_says_what_it_takes() {
         let disk = Arc::new(Mutex::new(Disk::new(None)));
-        let Err(Failure(said)) = Mount::new(&disk, Path::new("/nowhere/to/be/found")) else {
-            panic!("mounted");
+        let Err(Failure(message)) = Mount::new(&disk, Path::new("/nowhere/to/be/found")) else {
+            panic!("the mount unexpectedly succeeded");
         };
-        assert!(said.contains("modprobe fuse"), "{said}");
+        assert!(message.contains("modprobe fuse"), "{message}");
     }
 }

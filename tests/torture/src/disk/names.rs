@@ -1,4 +1,4 @@
-//! Directory entries: what look-ups see, and what a power cut cannot take.
+//! Simulated directory entries: those that lookups see, and those that survive a power cut.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -7,7 +7,7 @@ use super::Mood;
 use super::content::Toll;
 use crate::rng::Rng;
 
-/// A directory's inode and a name in it.
+/// A directory's inode and an entry name in that directory.
 pub(crate) type Slot = (u64, OsString);
 
 #[derive(Debug, Clone)]
@@ -36,7 +36,7 @@ impl Change {
         one.0 == directory || other.0 == directory
     }
 
-    /// This cannot have happened without the earlier one.
+    /// Returns whether this change depends on `earlier`, because they share an inode or an entry.
     fn needs(&self, earlier: &Self) -> bool {
         let ((a, b), (c, d)) = (self.slots(), earlier.slots());
         self.inode() == earlier.inode() || a == c || a == d || b == c || b == d
@@ -48,7 +48,7 @@ impl Change {
                 to.insert(slot.clone(), *inode);
             }
             Self::Unlink(slot, inode) => {
-                // A directory goes only when it is empty.
+                // A directory is removed only if it is empty.
                 let holds = to.keys().any(|(directory, _)| directory == inode);
                 if to.get(slot) == Some(inode) && !holds {
                     to.remove(slot);
@@ -89,7 +89,8 @@ impl Names {
         self.change(number, Change::Rename(from, to, inode));
     }
 
-    /// Makes safe what happened in a directory before `number`, with what that rests on.
+    /// Makes the changes to `directory` before sequence number `number` durable, along with the changes that they
+    /// depend on.
     pub(crate) fn sync(&mut self, directory: u64, number: u64) {
         let all = &self.unsynced;
         let mut covered: Vec<bool> = all
@@ -114,7 +115,7 @@ impl Names {
         });
     }
 
-    /// The power fails: each change that was not synced is there or not, on its own.
+    /// Simulates a power cut: each unsynced change is kept or lost independently.
     pub(crate) fn cut(&mut self, rng: &mut Rng, mood: &Mood, toll: &mut Toll) {
         for (_, change) in std::mem::take(&mut self.unsynced) {
             if rng.chance(mood.names) {
